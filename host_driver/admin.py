@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import closing
+from collections.abc import Sequence
+from contextlib import closing, nullcontext
 from pathlib import Path
 from typing import Any
 
 from host_driver.control import ControlClient, reach_agent
+from host_driver.nodes import Nodes
+from host_driver.tasks import OnProgress, outcome_of, request_for
 from kvlane.base.settings.config import parse_endpoint
 from kvlane.control.v1 import durability_pb2 as messages
 from kvlane.control.v1.durability_pb2 import ListedBackup, TaskOutcome
-from kvlane.errors import AgentUnreachableError, ConfigError
-
-OnProgress = Callable[[int, int], object]
-"""Receives the bytes that are done and their total, which may change."""
+from kvlane.errors import ConfigError
 
 SCRUB_BYTES_PER_S = 256 << 20
 _TIMEOUT_MS = 300_000
@@ -50,10 +49,19 @@ class AdminClient:
     def clear(
         self, *, tenant: str | None = None, on_progress: OnProgress | None = None
     ) -> TaskOutcome:
-        """Evict all blocks, or a tenant's, except the persistent and the held ones."""
+        """Evict all blocks, or a tenant's, on all nodes. Persistent and held ones stay."""
         if tenant == "":
             raise ConfigError("tenant is empty; name one, or pass None for all")
-        return self._run("clear", on_progress, tenant=tenant)
+        target, timeout_ms, tls_directory = self._reach
+        nodes = Nodes(
+            target,
+            tls_directory,
+            show=lambda _name: nullcontext(on_progress),
+            timeout_ms=timeout_ms,
+            tls_names=self._tls_names,
+        )
+        nodes.remove("clear", "" if tenant is None else tenant, goes_on=False)
+        return nodes.outcome
 
     def scrub(
         self, *, bytes_per_s: int = SCRUB_BYTES_PER_S, on_progress: OnProgress | None = None
@@ -133,17 +141,6 @@ class AdminClient:
             return control.durability(method, request)
 
     def _run(self, task: str, on_progress: OnProgress | None, **fields: Any) -> TaskOutcome:
-        try:
-            request = messages.RunTaskRequest(task=task, **fields)
-        except (ValueError, TypeError):
-            raise ConfigError("an argument is no valid text or is out of range; check it") from None
-        outcome = None
+        request = request_for(task, **fields)
         with closing(self._connect()) as control:
-            for told in control.run_task(request):
-                if on_progress is not None and told.HasField("progress"):
-                    on_progress(told.progress.done_bytes, told.progress.total_bytes)
-                if told.HasField("outcome"):
-                    outcome = told.outcome
-        if outcome is None:
-            raise AgentUnreachableError("the agent has stopped during the task; run it again")
-        return outcome
+            return outcome_of(control.run_task(request), on_progress)

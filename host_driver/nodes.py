@@ -1,19 +1,23 @@
-"""The nodes from which a clear or an erasure removes data."""
+"""The nodes from which a clear or an erasure removes data.
+
+The command calls only its target, which passes each task on to the node that it names.
+"""
 
 from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
+from pathlib import Path
 from typing import Any
 
-from host_driver.admin import AdminClient, OnProgress
-from host_driver.cluster import ClusterClient
-from host_driver.control import DEFAULT_TIMEOUT_MS, reach_agent
+from host_driver.control import DEFAULT_TIMEOUT_MS, ControlClient, reach_agent
+from host_driver.tasks import OnProgress, outcome_of, request_for
 from kvlane.base.settings.config import parse_endpoint
-from kvlane.cluster.v1.gossip_pb2 import MEMBER_STATE_DEAD
-from kvlane.control.v1.durability_pb2 import RunTaskRequest, RunTaskResponse, TaskOutcome
+from kvlane.cluster.v1.cluster_pb2 import GetClusterRequest
+from kvlane.cluster.v1.gossip_pb2 import MEMBER_STATE_DEAD, Member
+from kvlane.control.v1.durability_pb2 import RunTaskResponse, TaskOutcome
 from kvlane.errors import (
     AgentUnreachableError,
     CapacityError,
@@ -22,27 +26,12 @@ from kvlane.errors import (
     PermissionDeniedError,
 )
 
-Pause = Iterator[RunTaskResponse]
+Stream = Iterator[RunTaskResponse]
 Errors = type[KvlaneError] | tuple[()]
 ShowProgress = Callable[[str], AbstractContextManager[OnProgress | None]]
+DOUBTFUL_CACHE, DOUBTFUL_PERSISTENT = "doubtful_blocks", "doubtful_persistent_blocks"
+"""The figures of a search for a name: the blocks whose files do not tell whether it owns them."""
 _MOST_LISTS = 3
-
-
-class _Node(AdminClient):
-    """Runs the tasks that only these commands put together."""
-
-    def run(self, task: str, show: ShowProgress, **fields: Any) -> TaskOutcome:
-        with show(f"{task} {self._reach[0]}") as advance:
-            return self._run(task, advance, **fields)
-
-    @contextmanager
-    def paused(self, task: str, **fields: Any) -> Iterator[Pause]:
-        """Keep the node from sending the blocks that a task removes, until that task has ended."""
-        with closing(self._connect()) as control:
-            pause = control.run_task(RunTaskRequest(task=f"pause for {task}", **fields))
-            if not any(told.progress.done_bytes for told in pause):
-                raise AgentUnreachableError("the agent has stopped; start it again")
-            yield pause
 
 
 class Nodes:
@@ -51,67 +40,113 @@ class Nodes:
     def __init__(
         self,
         target: str,
-        tls_directory: str,
+        tls_directory: str | Path,
         *,
-        all_nodes: bool,
+        all_nodes: bool = True,  # noqa: ARG002
         show: ShowProgress = lambda _name: nullcontext(),
+        timeout_ms: int = DEFAULT_TIMEOUT_MS,
+        tls_names: Sequence[str] = (),
     ) -> None:
         """Raise a ``KvlaneError`` unless ``target`` answers."""
         self._target, self._tls_directory, self._show = target, tls_directory, show
-        client, capabilities = reach_agent(target, DEFAULT_TIMEOUT_MS, tls_directory)
-        client.close()
-        self.is_member = "members" in capabilities.features
-        self._is_cluster = all_nodes and self.is_member
-        self.addresses, self._away = self._look() if self._is_cluster else ([target], [])
+        self._timeout_ms, self._tls_names = timeout_ms, [*tls_names, parse_endpoint(target)[0]]
+        self._members: dict[str, Member] = {}
+        """The running nodes, by their names in ``addresses``."""
+        self._away: list[str] = []
+        client, capabilities = reach_agent(target, timeout_ms, tls_directory, tls_names)
+        with closing(client):
+            self._is_cluster = "members" in capabilities.features
+            if self._is_cluster:
+                self._members, self._away = self._running(client), [*client.stats().away_members]
+        self.addresses = [*self._members] or [target]
         self.outcome = TaskOutcome()
         self._figures = Counter[str]()
+        self.doubtful_blocks = 0
+        self._engines: set[str] = set()
+        self._inexact: set[str] = set()
+        """The nodes of 0.4.0, which would clear a namespace with the others of its tenant."""
 
-    def _look(self) -> tuple[list[str], list[str]]:
-        """Return the control addresses of the running nodes, and the nodes that may return."""
-        view = ClusterClient(self._target, tls_directory=self._tls_directory).view()
-        others = [each for each in view.members if each.address != view.address]
-        running = sorted(each.control for each in others if each.state < MEMBER_STATE_DEAD)
-        client, _ = reach_agent(self._target, DEFAULT_TIMEOUT_MS, self._tls_directory)
-        with closing(client):
-            return [self._target, *running], list(client.stats().away_members)
+    def _running(self, client: ControlClient) -> dict[str, Member]:
+        """Name each node by its control address, unless others listen at the same."""
+        view = client.cluster("GetCluster", GetClusterRequest())
+        running = {each.address: each for each in view.members if each.state < MEMBER_STATE_DEAD}
+        named = {self._target: running.pop(view.address)}
+        uses = Counter([self._target, *(each.control for each in running.values())])
+        for address, each in sorted(running.items()):
+            named[each.control if each.control and uses[each.control] == 1 else address] = each
+        return named
 
-    def _node(self, address: str) -> _Node:
-        tls_names = [parse_endpoint(self._target)[0]]
-        return _Node(address, tls_directory=self._tls_directory, tls_names=tls_names)
+    def _connect(self, address: str) -> ControlClient:
+        return reach_agent(address, self._timeout_ms, self._tls_directory, self._tls_names)[0]
 
-    def require_known(self, tenant: str, remedy: str = "check the name") -> list[str]:
+    @contextmanager
+    def _begun(self, address: str, task: str, **fields: Any) -> Iterator[Stream]:
+        """Begin a task at a node. Nodes of 0.4.0 neither pass tasks on nor take passed ones."""
+        called, is_direct = self._target, False
+        if address != self._target:
+            node = self._members[address]
+            is_direct = not (node.clears_digest and self._members[called].clears_digest)
+            called, fields["node"] = (node.control, "") if is_direct else (called, node.address)
+        try:
+            with closing(self._connect(called)) as control:
+                yield control.run_task(request_for(task, **fields))
+        except PermissionDeniedError:
+            if is_direct:
+                raise AgentUnreachableError("not all nodes pass this on; upgrade them") from None
+            raise
+
+    def _outcome_at(self, address: str, task: str, **fields: Any) -> TaskOutcome:
+        with (
+            self._show(f"{task} {address}") as advance,
+            self._begun(address, task, **fields) as stream,
+        ):
+            return outcome_of(stream, advance)
+
+    def require_known(
+        self, tenant: str, remedy: str = "check the name", doubts: Sequence[str] = ()
+    ) -> list[str]:
         """Return the tenant and the customer that a name means, as ``remove`` takes them.
 
-        Raise ``ConfigError`` if no node that answers knows the name.
+        The figures named in ``doubts`` add to ``doubtful_blocks``. Raise ``ConfigError`` if no node
+        that answers knows the name, or has such blocks.
         """
         # The removal tells of a bad name, or of an earlier release.
-        return sorted({*self._find("tenant", tenant, remedy, ConfigError, tenant=tenant)}) or [
-            tenant
-        ]
+        meant = self._find("tenant", tenant, remedy, ConfigError, doubts, tenant=tenant)
+        return sorted({*meant}) or [tenant]
 
-    def with_all_ranks(self, namespaces: Iterable[str]) -> list[str]:
-        """Add the namespaces of the engines' other ranks. An unknown one raises ``ConfigError``."""
+    def with_all_ranks(self, namespaces: Iterable[str], doubts: Sequence[str]) -> list[str]:
+        """Add the namespaces of the engines' other ranks; else like ``require_known``."""
         found, remedy = {*namespaces}, "take a name from `kvlane status`, or clear its tenant"
         for name in sorted(found):
-            found.update(self._find("namespace", name, remedy, (), namespaces=[name]))
+            found.update(self._find("namespace", name, remedy, (), doubts, namespaces=[name]))
+        for engine in sorted(self._engines) if self._is_cluster else ():
+            # A node may know other ranks of the engine, and not the one that was named.
+            found.update(self._find("namespace", engine, remedy, (), (), namespaces=[engine]))
         return sorted(found)
 
-    def _find(self, kind: str, name: str, remedy: str, ends: Errors, **fields: Any) -> list[str]:
+    def _find(
+        self, kind: str, name: str, remedy: str, ends: Errors, doubts: Sequence[str], **fields: Any
+    ) -> list[str]:
         """Return the notes of the nodes that know a name, or nothing after one of ``ends``."""
-        lists, outcomes = [], []
+        lists, outcomes, doubtful = [], [], 0
         for address in self.addresses:
             try:
                 with _named(address):
-                    found = self._node(address).run(f"find {kind}", self._show, **fields)
+                    found = self._outcome_at(address, f"find {kind}", **fields)
             except AgentUnreachableError:
                 continue
             except ends:
                 return []
+            doubtful += sum(found.figures.get(each, 0) for each in doubts)
+            self._engines.update(each for each in found.figures if each.startswith("ranks of "))
+            if kind == "namespace" and DOUBTFUL_CACHE not in found.figures:
+                self._inexact.add(address)
             if found.is_flawed:
                 lists.append(f"{address} knows {found.notes[0]}")
             else:
                 outcomes.append(found)
-        if lists and not outcomes:
+        self.doubtful_blocks += doubtful
+        if lists and not (outcomes or doubtful):
             known = ", and ".join(lists[:_MOST_LISTS])
             raise ConfigError.because(f"{kind} {name!r} is unknown ({known})", remedy=remedy)
         return [note for each in outcomes for note in each.notes]
@@ -125,25 +160,38 @@ class Nodes:
         """
         passed_over = KvlaneError if goes_on else AgentUnreachableError
         outcomes: dict[str, TaskOutcome] = {}
-        # With one generation on all nodes, an engine that moves among them sees one clear.
-        fields = {"namespaces": list(namespaces), "generation": time.time_ns() // 1_000_000}
+        fields: dict[str, Any] = {"tenant": tenant, "namespaces": list(namespaces)}
+        for address in sorted(self._inexact):
+            self.note_flaw(address, "It would clear other namespaces too; upgrade it first.")
+        addresses = [each for each in self.addresses if each not in self._inexact]
         with ExitStack() as stack:
-            pauses: dict[str, Pause | None] = {} if self._is_cluster else {self._target: None}
-            for address in self.addresses if self._is_cluster else ():
+            pauses: dict[str, Stream | None] = {} if self._is_cluster else dict.fromkeys(addresses)
+            for address in addresses if self._is_cluster else ():
                 with self._noting(address, task, passed_over), _named(address):
-                    pausing = self._node(address).paused(task, tenant=tenant, **fields)
-                    pauses[address] = stack.enter_context(pausing)
+                    pauses[address], now_ms = stack.enter_context(
+                        self._paused(address, task, **fields)
+                    )
+                    # With one generation on all nodes, an engine that moves sees one clear.
+                    fields["generation"] = now_ms or time.time_ns() // 1_000_000
             for address, pause in pauses.items():
                 with self._noting(
                     address, task, KvlaneError if self._is_cluster or goes_on else ()
                 ):
-                    outcomes[address] = self.run(address, task, tenant, **fields)
+                    outcomes[address] = self.run(address, task, **fields)
                     if pause is not None and not any(told.HasField("outcome") for told in pause):
                         raise AgentUnreachableError("its pause has ended early; run this again")
         if self._is_cluster:
             with self._noting(self._target, task, KvlaneError):
                 self._note_absent(task)
         return outcomes
+
+    @contextmanager
+    def _paused(self, address: str, task: str, **fields: Any) -> Iterator[tuple[Stream, int]]:
+        """Keep a node from sending the blocks that a task removes. Also tell the agent's time."""
+        with self._begun(address, f"pause for {task}", **fields) as pause:
+            if (told := next((each for each in pause if each.progress.done_bytes), None)) is None:
+                raise AgentUnreachableError("the agent has stopped; start it again")
+            yield pause, told.now_ms
 
     def check_backups(self, address: str, tenant: str) -> None:
         """Have a node name its backups with readable data of a tenant."""
@@ -154,7 +202,7 @@ class Nodes:
 
     def run(self, address: str, task: str, tenant: str, **fields: Any) -> TaskOutcome:
         """Run a task on one node, and add its outcome."""
-        outcome = self._node(address).run(task, self._show, tenant=tenant, **fields)
+        outcome = self._outcome_at(address, task, tenant=tenant, **fields)
         self._figures.update(dict(outcome.figures))
         self.outcome.figures.update(self._figures)
         self.outcome.notes.extend(self._prefix(address) + each for each in outcome.notes)
@@ -180,7 +228,10 @@ class Nodes:
         """A node that has joined meanwhile may have been handed blocks."""
         for address in self._away:
             self.note_flaw(address, f"It is away, and not {_done(task)}; run this again later.")
-        for address in sorted({*self._look()[0]} - {*self.addresses}):
+        with closing(self._connect(self._target)) as client:
+            running = self._running(client)
+        asked = {each.address for each in self._members.values()}
+        for address in (name for name, each in running.items() if each.address not in asked):
             self.note_flaw(
                 address, f"It has just joined, and is not {_done(task)}; run this again."
             )

@@ -1,10 +1,11 @@
-"""``kvlane clear``: evict the cache of a namespace, a tenant or all, on one node or on all."""
+"""``kvlane clear``: evict the cache of a namespace, a tenant or all, on all nodes."""
 
 from __future__ import annotations
 
 import click
 
-from host_driver.nodes import Nodes
+from host_driver.nodes import DOUBTFUL_CACHE, DOUBTFUL_PERSISTENT, Nodes
+from kvlane.base.text.plain_text import plain_text
 from kvlane.errors import ConfigError
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import reaches_agent
@@ -21,7 +22,7 @@ from kvlane_tools.command_line.tasks import progress_of, show_outcome
     multiple=True,
     help="Clear only this namespace, with those of its engine's other ranks; repeatable.",
 )
-@click.option("--all-nodes", is_flag=True, help="Clear all nodes of TARGET's cluster.")
+@click.option("--all-nodes", is_flag=True, hidden=True, expose_value=False)
 @click.option("--persistent", is_flag=True, help="Delete persistent blocks and NVMe values too.")
 @yes_option
 @options.as_json
@@ -31,29 +32,31 @@ def clear(
     tenant: str | None,
     *,
     namespaces: tuple[str, ...],
-    all_nodes: bool,
     persistent: bool,
     yes: bool,
     as_json: bool,
 ) -> None:
-    """Evict the cached blocks of the agent at TARGET, from memory and SSD.
+    """Evict the cached blocks of the agent at TARGET and of its cluster, from memory and SSD.
 
     Held conversations stay, and without --persistent so do persistent blocks. This erases nothing:
     the bytes may remain on the SSDs and in backups. It needs the permission administer. The exit
-    code is 1 if a node was not cleared.
+    code is 1 if blocks may be left, as on a node that is away.
     """
     if tenant == "":
         raise ConfigError("--tenant is empty; name one, or leave the option out to clear all")
     if namespaces and tenant is not None:
         raise ConfigError("a namespace's name has its tenant; leave --tenant out")
-    if namespaces and persistent:
-        raise ConfigError("persistent blocks name only their tenant; pass --tenant instead")
-    nodes = Nodes(target, tls_directory, all_nodes=all_nodes, show=progress_of)
-    names = nodes.with_all_ranks(namespaces)
-    meant = [""] if tenant is None else nodes.require_known(tenant)
+    nodes = Nodes(target, tls_directory, show=progress_of)
+    doubts = [DOUBTFUL_CACHE, DOUBTFUL_PERSISTENT] if persistent else [DOUBTFUL_CACHE]
+    names = nodes.with_all_ranks(namespaces, doubts)
+    meant = [""] if tenant is None else nodes.require_known(tenant, doubts=doubts)
+    whose = "all tenants" if tenant is None else f"tenant {tenant!r}"
+    whose = ", ".join(f"namespace {name!r}" for name in names) or whose
+    if nodes.doubtful_blocks:
+        count = f"{'Up to ' * (len(namespaces) > 1)}{nodes.doubtful_blocks:,} blocks"
+        cause = f"their files do not tell whether they belong to {whose}"
+        click.echo(plain_text(f"{count} will stay, because {cause}."), err=True)
     if not yes:
-        whose = "all tenants" if tenant is None else f"tenant {tenant!r}"
-        whose = ", ".join(f"namespace {name!r}" for name in names) or whose
         action = "Evict the cache"
         stays = "Only persistent blocks and held conversations stay."
         if persistent:
@@ -61,9 +64,7 @@ def clear(
             stays = "Only held conversations stay."
         question = f"{action} of {whose} on {', '.join(nodes.addresses)}?"
         confirm(f"{question} {stays}")
-    task = "clear namespaces" if names else "clear persistent" if persistent else "clear"
+    task = "clear persistent" if persistent else "clear namespaces" if names else "clear"
     for each in meant:
         nodes.remove(task, each, goes_on=False, namespaces=names)
-    if nodes.is_member and not all_nodes:
-        nodes.outcome.notes.append("The other nodes still serve their blocks; see --all-nodes.")
     show_outcome(nodes.outcome, as_json)

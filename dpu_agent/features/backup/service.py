@@ -10,10 +10,10 @@ from collections.abc import AsyncIterator
 
 import grpc
 
+from dpu_agent.control.gate import caller_identity
 from dpu_agent.control.service import AgentService, Context, errors_as_status
 from dpu_agent.features.backup import readable_backups
 from dpu_agent.features.backup.warden import Warden
-from dpu_agent.features.clearing.feature import TASKS as CLEARING_TASKS
 from dpu_agent.features.clearing.feature import Clearing
 from dpu_agent.features.scrub.feature import TASKS as SCRUB_TASKS
 from dpu_agent.features.scrub.feature import Scrubbing
@@ -31,6 +31,9 @@ class DurabilityService(durability_pb2_grpc.DurabilityServiceServicer):
         self._warden = warden
         self._scrubbing = scrubbing
         self._clearing = clearing
+        clearing.add_task(
+            readable_backups.TASK, lambda asked: readable_backups.start_search(warden, asked.tenant)
+        )
 
     def add_to(self, server: grpc.aio.Server, _agent: AgentService) -> str:
         """Serve beside the agent's service, and return this one's name."""
@@ -60,17 +63,16 @@ class DurabilityService(durability_pb2_grpc.DurabilityServiceServicer):
     ) -> AsyncIterator[messages.RunTaskResponse]:
         """Begin a task, and tell its progress."""
         async with errors_as_status(context):
-            if request.task in SCRUB_TASKS:
+            if request.node or request.task in self._clearing.starters:
+                task = self._clearing.start_task(request, caller_identity())
+            elif request.task in SCRUB_TASKS:
                 task = self._scrubbing.start_task(request.task, request.bytes_per_s)
-            elif request.task in CLEARING_TASKS:
-                task = self._clearing.start_task(request)
-            elif request.task == readable_backups.TASK:
-                task = readable_backups.start_search(self._warden, request.tenant)
             else:
                 task = self._warden.start(request)
             if task.name not in _GO_ON_ALONE:
                 context.add_done_callback(lambda _: task.stop())  # type: ignore[arg-type]
             while not task.ended.done():
-                yield messages.RunTaskResponse(progress=task.progress)
+                now_ms = self._warden.parts.environment.wall_ms()
+                yield messages.RunTaskResponse(progress=task.progress, now_ms=now_ms)
                 await asyncio.wait([task.ended], timeout=_TELL_EVERY_S)
             yield messages.RunTaskResponse(progress=task.progress, outcome=task.ended.result())

@@ -7,7 +7,7 @@ task ends with the node's removal, or when its caller leaves.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from functools import partial
 from threading import Event
 
@@ -32,9 +32,13 @@ _CLEAR, _ERASE, _FIND = "clear", "erase", "find tenant"
 _CLEAR_PERSISTENT = "clear persistent"
 _CLEAR_NAMESPACES, _FIND_NAMESPACE = "clear namespaces", "find namespace"
 _REMOVALS = _CLEAR, _CLEAR_PERSISTENT, _CLEAR_NAMESPACES, _ERASE
-TASKS = _FIND, _FIND_NAMESPACE, *_REMOVALS, *(_PAUSE + each for each in _REMOVALS)
+_TASKS = _FIND, _FIND_NAMESPACE, *_REMOVALS, *(_PAUSE + each for each in _REMOVALS)
 _LOOK_EVERY_S = 0.05
 _HIGHEST_GENERATION = 1 << 62
+
+StartTask = Callable[[RunTaskRequest], LongTask]
+RunThere = Callable[[RunTaskRequest, str, Advance], TaskOutcome]
+"""Runs a task at the node that its request names, for an identity."""
 
 
 class Clearing(Feature):
@@ -44,9 +48,37 @@ class Clearing(Feature):
         super().__init__(parts)
         self._pauses: dict[tuple[str, Scope], Event] = {}
         """The pause that is in force, by its task and scope. The event ends it."""
+        self.starters: dict[str, StartTask] = dict.fromkeys(_TASKS, self._start)
+        """The tasks of clears and erasures, by name. Only these pass from node to node."""
+        self._run_there: RunThere | None = None
 
-    def start_task(self, request: RunTaskRequest) -> LongTask:
-        """Begin one of ``TASKS``. Only a clear takes an empty name, for all tenants."""
+    def add_task(self, name: str, start: StartTask) -> None:
+        """Take a later feature's part in an erasure."""
+        self.starters[name] = start
+
+    def join(self, run_there: RunThere) -> None:
+        """Pass tasks on to the other nodes of a cluster."""
+        self._run_there = run_there
+
+    def start_task(self, request: RunTaskRequest, identity: str) -> LongTask:
+        """Begin an administrator's task, here or at the node that it names."""
+        if not request.node:
+            return self.start_here(request)
+        if self._run_there is None:
+            raise ConfigError("this agent is in no cluster; name no node")
+        if request.task not in self.starters:
+            raise ConfigError(f"the task {request.task!r} is not passed on; call that node")
+        name = f"{request.task} at {request.node}"
+        return self.parts.tasks.start(name, name, partial(self._run_there, request, identity), 0)
+
+    def start_here(self, request: RunTaskRequest) -> LongTask:
+        """Begin one of the ``starters`` on this node."""
+        if (start := self.starters.get(request.task)) is None:
+            raise ConfigError(f"the task {request.task!r} is unknown; upgrade this node")
+        return start(request)
+
+    def _start(self, request: RunTaskRequest) -> LongTask:
+        """Only a clear takes an empty name, for all tenants."""
         name, tasks = request.task, self.parts.tasks
         task = name.removeprefix(_PAUSE)
         scope = self._scope_of(task, request)
@@ -64,7 +96,8 @@ class Clearing(Feature):
 
     def _scope_of(self, task: str, request: RunTaskRequest) -> Scope:
         tenant, namespaces = request.tenant, frozenset(request.namespaces)
-        if task in (_CLEAR_NAMESPACES, _FIND_NAMESPACE):
+        needs_namespaces = task in (_CLEAR_NAMESPACES, _FIND_NAMESPACE)
+        if needs_namespaces or (namespaces and task == _CLEAR_PERSISTENT):
             if tenant or not 0 < len(namespaces) <= MAX_CLEARED_NAMES:
                 raise ConfigError(f"name 1 to {MAX_CLEARED_NAMES} namespaces, and no tenant")
             for each in namespaces:

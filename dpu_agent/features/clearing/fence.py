@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Collection, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from functools import partial
 
 from dpu_agent.base.interface import Applicant
 from dpu_agent.core.agent import Agent
@@ -27,14 +28,21 @@ def engines_kept_out(parts: AgentParts, names: Collection[str]) -> Iterator[None
         parts.on_loop(stack.aclose())
 
 
+async def end_engines(agent: Agent, names: Collection[str]) -> None:
+    """End the engines' sessions that some names cover. Their next ones tell of the clear."""
+    await agent.close_sessions("its blocks are being cleared", partial(_is_affected, names))
+
+
+def _is_affected(names: Collection[str], who: Applicant) -> bool:
+    return who.follows_clears and is_covered(who.namespace, names)
+
+
 @asynccontextmanager
 async def _kept_out(agent: Agent, names: Collection[str]) -> AsyncIterator[None]:
-    def is_affected(who: Applicant) -> bool:
-        return who.follows_clears and is_covered(who.namespace, names)
-
+    is_affected = partial(_is_affected, names)
     connected = agent.count_watched(is_affected)
     with agent.generations.closed(names):
-        await agent.close_sessions("its blocks are being cleared", is_affected)
+        await end_engines(agent, names)
         yield
     # The caller's next request should meet engines that know of the clear.
     with suppress(TimeoutError):

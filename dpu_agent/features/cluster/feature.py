@@ -23,6 +23,7 @@ from kvlane.kernels.warm_ups import CLUSTER, device_sets
 from kvlane.transport.verbs.transports import TCP
 
 if TYPE_CHECKING:
+    from dpu_agent.features.cluster.clears import SharedRecord
     from dpu_agent.features.cluster.key_agreement import KeyAgreement
     from dpu_agent.features.cluster.member import ClusterMember
 
@@ -35,6 +36,7 @@ class Cluster(Feature):
     COUNTERS = COUNTERS
     RELOADABLE = ("cluster.handover_ms", "cluster.shared.*")
     _member: ClusterMember
+    _clears: SharedRecord
     _keys: KeyAgreement
 
     @staticmethod
@@ -84,6 +86,7 @@ class Cluster(Feature):
         self._is_open = False
 
     async def open(self) -> None:
+        from dpu_agent.features.cluster.clears import PassedTasks, SharedRecord
         from dpu_agent.features.cluster.fetching.data_connections import DataConnections
         from dpu_agent.features.cluster.fetching.rdma_path import RdmaPath
         from dpu_agent.features.cluster.key_agreement import KeyAgreement
@@ -104,6 +107,8 @@ class Cluster(Feature):
         values = parts.feature(ReplicatedValues)
         self._member = ClusterMember(parts, outside, keeper=keeper, values=values)
         self._is_open = True
+        self._clears = SharedRecord(parts, self._member.edge)
+        PassedTasks(parts, self._member.edge)
         self._keys = KeyAgreement(parts, self._member.edge)
 
     def services(self) -> Iterable[AddService]:
@@ -113,10 +118,11 @@ class Cluster(Feature):
 
     async def start(self, control: str) -> Mapping[str, Any]:
         await self._member.start(control)
+        await self._clears.start()
         return {"cluster": self._member.node.mail.address}
 
     def loops(self) -> Mapping[str, Loop]:
-        return {"keys of tenants": self._keys.keep_agreeing}
+        return {"keys of tenants": self._keys.keep_agreeing, "clears": self._clears.keep_sharing}
 
     def check_reload(self, config: AgentConfig) -> None:
         self._member.check_reload(config)

@@ -43,7 +43,7 @@ def clear_namespace(link: AgentLink, tls_directory: str, name: str) -> None:
         raise AgentUnreachableError("no agent has answered yet; start it, and clear again")
     until_s = time.monotonic() + _LONGEST_WAIT_S
     while True:
-        nodes = Nodes(link.address, tls_directory, all_nodes=True)
+        nodes = Nodes(link.address, tls_directory)
         try:
             nodes.remove("clear namespaces", "", goes_on=False, namespaces=[name])
             break
@@ -62,7 +62,7 @@ class Flushes:
     """Follows SGLang's radix tree. Create this while SGLang attaches the storage."""
 
     def __init__(self, told: Callable[[], int]) -> None:
-        """``told`` gives the link's generation."""
+        """``told`` gives the generation from before which no page may stay."""
         self._told = told
         self._generation, self._marked, self._wanted = told(), 0, 0
         """The last is the generation for which some rank has last asked for a flush."""

@@ -54,10 +54,19 @@ _CLASS_BY_STATUS: dict[grpc.StatusCode, type[KvlaneError]] = {
 """The fallback when the peer names no known class."""
 
 
+def class_name_of(error: KvlaneError) -> str:
+    """Name the nearest class of an error that is in ``GRPC_STATUS``."""
+    return next(cls for cls in type(error).__mro__ if cls in GRPC_STATUS).__name__
+
+
+def error_named(class_name: str, text: str) -> KvlaneError:
+    """Rebuild an error whose class takes only a text."""
+    return _CLASSES.get(class_name, KvlaneError)(text)
+
+
 def status_of(error: KvlaneError) -> tuple[grpc.StatusCode, str, Metadata]:
     """Return the status code, details and trailing metadata for an error."""
-    listed = next(cls for cls in type(error).__mro__ if cls in GRPC_STATUS)
-    metadata: Metadata = ((ERROR_CLASS_KEY, listed.__name__),)
+    metadata: Metadata = ((ERROR_CLASS_KEY, class_name_of(error)),)
     if isinstance(error, NamespaceMismatchError):
         values = [_clipped(getattr(error, name), MAX_FIELD_BYTES) for name in _MISMATCH_FIELDS]
         encoded = json.dumps(values, ensure_ascii=False).encode()

@@ -14,7 +14,7 @@ from host_driver.integrations.sent_transfer import SaveTerms
 from kvlane.keys import pack_keys
 from kvlane.namespace import Namespace
 from tests.support.agent.replays import kvlane
-from tests.support.backup.backups import disks, run, running
+from tests.support.backup.backups import run, running
 from tests.support.cluster import clusters
 from tests.support.waiting import wait_until
 
@@ -84,27 +84,6 @@ def test_no_save_slips_in_beside_a_clear():
 
 
 @pytest.mark.slow
-def test_a_generation_outlasts_restarts_and_damage(tmp_path):
-    options, told = disks(tmp_path / "files"), []
-    with running(*options) as agent, linked(agent.control) as link:
-        assert saves(link, 0, 0)
-        run(agent, "clear --yes --tenant=team")
-        await_clear(link)
-        assert saves(link, 1, link.generation)
-        agent.process.terminate()  # which writes the memory out
-        agent.process.wait()
-    with running(*options) as agent, linked(agent.control) as again:
-        told.append(again.generation)
-        outcome = run(agent, "clear --yes --namespace=team/model")
-        assert outcome["cleared_blocks"] == 1
-    for file in tmp_path.rglob("generations.json"):
-        file.write_text("")
-    with running(*options) as agent, linked(agent.control) as last:
-        told.append(last.generation)
-    assert told[1] > told[0] == link.generation
-
-
-@pytest.mark.slow
 def test_a_namespace_is_cleared_with_its_other_ranks_and_a_bad_request_is_refused():
     first = Namespace(model="model", tensor_size=2)
     described = first, replace(first, tensor_rank=1), replace(first, weights_version="2")
@@ -116,8 +95,7 @@ def test_a_namespace_is_cleared_with_its_other_ranks_and_a_bad_request_is_refuse
         assert "is unknown" in run(agent, "clear --yes --namespace=team", 2)
         assert "printable" in run(agent, "clear --yes --namespace=", 2)
         assert "--tenant" in run(agent, "clear --yes --namespace=a --tenant=team", 2)
-        assert "--tenant" in run(agent, "clear --yes --namespace=a --persistent", 2)
-        kvlane("clear", agent.control, "--yes", "--namespace", names[0].name)
+        kvlane("clear", agent.control, "--yes", "--persistent", "--namespace", names[0].name)
         with linked(agent.control) as link:
             assert [bool(link.check(key(n))[0]) for n in range(3)] == [False, False, True]
 
@@ -129,7 +107,7 @@ def test_all_nodes_tell_engines_of_one_clear():
         with linked(targets[0]) as near, linked(targets[1]) as far:
             assert saves(near, 0, 0)
             wait_until(lambda: far.check(key(0)).all())
-            kvlane("clear", targets[1], "--yes", "--all-nodes", "--namespace=team/model")
+            kvlane("clear", targets[1], "--yes", "--namespace=team/model")
             for link in near, far:
                 await_clear(link)
                 assert not saves(link, 0, 0)

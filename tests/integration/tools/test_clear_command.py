@@ -9,9 +9,12 @@ from threading import Event
 import numpy as np
 import pytest
 
+from dpu_agent.security.cluster_key_file import add_key
 from host_driver import AdminClient, KeyStatus
+from host_driver.cluster import ClusterClient
 from host_driver.control import ControlClient
 from kvlane.control.v1.durability_pb2 import RunTaskRequest
+from kvlane.errors import AgentUnreachableError, ConfigError
 from tests.support.agent.replays import kvlane
 from tests.support.agent.secured_agent import HOST, SecuredAgent
 from tests.support.backup.backups import BLOCK_BYTES, disks, found, run, running, store
@@ -115,13 +118,62 @@ def test_all_nodes_are_cleared_and_one_that_is_away_is_named():
         with clusters.host_of(first) as here, clusters.host_of(second) as there:
             clusters.store(here, keys[0])
             clusters.store(there, keys[1])
-            alone = run(first, "clear --yes")
-            assert (alone["cleared_blocks"], len(alone["notes"])) == (20, 1)
-            assert run(first, "clear --yes --all-nodes")["cleared_blocks"] == 20
+            assert run(first, "clear --yes")["cleared_blocks"] == 40
             assert not any(clusters.retrieved(here, keys[0]) + clusters.retrieved(here, keys[1]))
         third.kill()
         (note,) = run(first, "clear --yes --all-nodes", 1)["notes"]
         assert "not cleared" in note
+
+
+@pytest.mark.slow
+def test_a_node_with_tls_audits_the_administrator_of_a_passed_clear(tmp_path):
+    add_key(key_file := tmp_path / "cluster.keys")
+    member = "--set=cluster.listen=127.0.0.1:0", f"--set=cluster.key_file={key_file}"
+    with (
+        SecuredAgent(tmp_path, *member) as near,
+        SecuredAgent(tmp_path, *member, f"--set=cluster.seeds={near.cluster}", name="far") as far,
+        far.connect("ann") as ann,
+    ):
+        view = ClusterClient(near.control, tls_directory=tmp_path / "root").view
+        wait_until(lambda: len(view().members) == 2)
+        ann.store([key := bytes(range(32))], [b"block"])
+        assert "administer" in run(near, f"clear --yes --tls-directory={tmp_path}/ann", 2)
+        run(near, f"clear --yes --tenant=ann --tls-directory={tmp_path}/root")
+        assert ann.get(key) is None
+        record = far.await_record(identity=f"{HOST}root", target="clear ann", outcome="ok")
+        assert near.cluster in record.values()
+
+
+@pytest.mark.slow
+def test_only_the_tasks_of_a_clear_are_passed_on_and_only_to_nodes():
+    def ask(agent, **fields):
+        with closing(ControlClient(agent.control, 60_000)) as command:
+            list(command.run_task(RunTaskRequest(**fields)))
+
+    with clusters.cluster_of(2) as cluster, running() as alone:
+        first, second = cluster.agents
+        with pytest.raises(ConfigError, match="not passed on"):
+            ask(first, task="scrub", node=second.address)
+        with pytest.raises(AgentUnreachableError, match="unknown"):
+            ask(first, task="clear", node=alone.control)
+        with pytest.raises(ConfigError, match="in no cluster"):
+            ask(alone, task="clear", node=second.address)
+        with pytest.raises(ConfigError, match="namespaces"):
+            ask(first, task="clear namespaces", node=second.address)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ending", ["command", "node"])
+def test_a_passed_pause_ends_with_its_command_or_with_the_node_that_passed_it(ending):
+    with clusters.cluster_of(2) as cluster:
+        near, far = cluster.agents
+        with closing(ControlClient(near.control, 60_000)) as command:
+            pause = command.run_task(RunTaskRequest(task="pause for clear", node=far.address))
+            assert any(told.progress.done_bytes for told in pause)
+            assert AdminClient(far.control).storage().tasks
+            if ending == "node":
+                near.kill()
+        wait_until(lambda: not AdminClient(far.control).storage().tasks)
 
 
 @pytest.mark.slow
@@ -158,7 +210,7 @@ def test_blocks_that_hosts_are_reading_are_cleared_from_all_nodes(tmp_path, has_
             clusters.store(holder, keys := clusters.keys_of(seed, 16))
             cluster.settle()
             with repeating(*(partial(clusters.retrieved, each, keys) for each in hosts)):
-                run(cluster.agents[0], f"clear --yes --all-nodes {tenant}")
+                run(cluster.agents[0], f"clear --yes {tenant}")
             assert not any(any(clusters.retrieved(each, keys)) for each in hosts)
 
 

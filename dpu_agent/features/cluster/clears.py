@@ -1,0 +1,154 @@
+"""Makes a cluster's clears one: members share their record, and pass the tasks of a clear on.
+
+Each member gossips the digest of its record, and merges that of any member with another digest.
+
+A passed task lasts as long as its connection. Both ends speak in turn, so each notices the other's
+silence, and no pause outlasts the command that has asked for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import ExitStack, closing, suppress
+from hashlib import blake2b
+
+from dpu_agent.core.feature import AgentParts
+from dpu_agent.core.generations import ALL, Record
+from dpu_agent.features.clearing.feature import Clearing
+from dpu_agent.features.clearing.fence import end_engines
+from dpu_agent.features.cluster.transport.edge import TCP_TIMEOUT_S, Edge
+from dpu_agent.features.cluster.transport.sockets import PEER_ERRORS, Channel, reason_of
+from dpu_agent.security.guard import OK
+from dpu_agent.segments.requests import Advance
+from kvlane.cluster.v1.gossip_pb2 import ClearRecord, Packet, PassedTask
+from kvlane.control.status import class_name_of, error_named
+from kvlane.control.v1.durability_pb2 import RunTaskRequest, RunTaskResponse, TaskOutcome
+from kvlane.errors import AgentUnreachableError, KvlaneError
+
+_ROUND_S, _FIRST_ROUND_S = 0.25, 2.0
+_TELL_EVERY_S = 0.05
+_LONGEST_SILENCE_S = 30.0
+
+
+def _digest_of(record: Record) -> int:
+    text = repr((record.start_ms, sorted(record.by_name.items())))
+    return int.from_bytes(blake2b(text.encode(), digest_size=8).digest(), "little") or 1
+
+
+class SharedRecord:
+    """Lives on the agent's loop. Engines wait for its first round, or they might miss a clear."""
+
+    def __init__(self, parts: AgentParts, edge: Edge) -> None:
+        self._agent, self._generations, self._edge = parts.agent, parts.agent.generations, edge
+        self._roster = edge.node.roster
+        self._announced: Record | None = None
+        self._merged: set[int] = set()
+        """The digests of other members' present records that this one contains."""
+        self._unshared = ExitStack()
+        self._unshared.enter_context(self._generations.closed([ALL]))
+        edge.serve("clears", self._on_question)
+        self._announce()
+
+    async def start(self) -> None:
+        """Learn the clears of the members that have answered the join, and admit engines."""
+        with self._unshared, suppress(TimeoutError):
+            await asyncio.wait_for(asyncio.shield(self._edge.spawn(self._round())), _FIRST_ROUND_S)
+
+    async def keep_sharing(self) -> None:
+        """Follow the other members, for ever."""
+        while True:
+            await self._round()
+            await asyncio.sleep(_ROUND_S)
+
+    def _announce(self) -> None:
+        if (record := self._generations.record) != self._announced:
+            self._announced = record
+            self._roster.announce(self._edge.now_ns(), clears_digest=_digest_of(record))
+            self._edge.flush()
+
+    async def _round(self) -> None:
+        self._announce()
+        roster = self._roster
+        peers = self._edge.random.sample(list(roster.peers), len(roster.peers))
+        tellers = {roster.members[each].member.clears_digest: each for each in peers}
+        self._merged &= tellers.keys()
+        unknown = tellers.keys() - self._merged - {0, roster.me.member.clears_digest}
+        await asyncio.gather(*(self._learn(digest, tellers[digest]) for digest in unknown))
+        self._announce()
+
+    async def _learn(self, digest: int, address: str) -> None:
+        try:
+            asked = self._edge.ask(address, Packet(clears=ClearRecord()))
+            told = (await asyncio.wait_for(asked, TCP_TIMEOUT_S)).clears
+        except PEER_ERRORS as error:
+            self._edge.warn("%s does not tell its clears (%s)", address, reason_of(error))
+            return
+        record = Record(told.start_ms, dict(told.generations))
+        await end_engines(self._agent, await asyncio.to_thread(self._generations.learn, record))
+        self._merged.add(digest)
+
+    async def _on_question(self, _packet: Packet, channel: Channel) -> None:
+        start_ms, by_name = self._generations.record
+        channel.send(Packet(clears=ClearRecord(start_ms=start_ms, generations=by_name)))
+
+
+class PassedTasks:
+    """Runs tasks at other members and for them. The cluster's key vouches for the administrator."""
+
+    def __init__(self, parts: AgentParts, edge: Edge) -> None:
+        self._parts, self._edge, self._clearing = parts, edge, parts.feature(Clearing)
+        edge.serve("task", self._on_task)
+        self._clearing.join(self._run_there)
+
+    def _run_there(self, request: RunTaskRequest, identity: str, advance: Advance) -> TaskOutcome:
+        return self._parts.on_loop(self._follow(request, identity, advance))
+
+    async def _follow(
+        self, request: RunTaskRequest, identity: str, advance: Advance
+    ) -> TaskOutcome:
+        if (node := self._edge.node.roster.members.get(request.node)) is None:
+            raise AgentUnreachableError(f"node {request.node!r} is unknown; see `kvlane cluster`")
+        packet = Packet(task=PassedTask(request=request, identity=identity), receiver=node.boot)
+        try:
+            channel = await asyncio.wait_for(self._edge.connect(node.address), TCP_TIMEOUT_S)
+        except PEER_ERRORS as error:
+            raise _unreachable(error) from None
+        with closing(channel):
+            while True:
+                try:
+                    told = await _exchange(channel, packet)
+                except PEER_ERRORS as error:
+                    raise _unreachable(error) from None
+                if told.error_class:
+                    raise error_named(told.error_class, told.error)
+                advance(told.response.progress.done_bytes, told.response.progress.total_bytes)
+                if told.response.HasField("outcome"):
+                    return told.response.outcome
+                packet = Packet(task=PassedTask())
+
+    async def _on_task(self, packet: Packet, channel: Channel) -> None:
+        request, guard = packet.task.request, self._parts.agent.guard
+        target = " ".join(filter(None, (request.task, request.tenant, *request.namespaces)))
+        guard.note("calls", packet.task.identity, "RunTask", target, OK, packet.sender)
+        try:
+            task = self._clearing.start_here(request)
+            try:
+                while not (await asyncio.wait([task.ended], timeout=_TELL_EVERY_S))[0]:
+                    told = PassedTask(response=RunTaskResponse(progress=task.progress))
+                    await _exchange(channel, Packet(task=told))
+            finally:
+                task.stop()
+            outcome = task.ended.result()
+            last = PassedTask(response=RunTaskResponse(progress=task.progress, outcome=outcome))
+        except KvlaneError as error:
+            last = PassedTask(error_class=class_name_of(error), error=str(error))
+        channel.send(Packet(task=last))
+
+
+async def _exchange(channel: Channel, packet: Packet) -> PassedTask:
+    channel.send(packet)
+    return (await asyncio.wait_for(channel.receive(), _LONGEST_SILENCE_S)).task
+
+
+def _unreachable(error: BaseException) -> AgentUnreachableError:
+    return AgentUnreachableError(f"it does not answer ({reason_of(error)}); run this again later")
