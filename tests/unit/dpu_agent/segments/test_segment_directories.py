@@ -131,7 +131,7 @@ def test_directories_of_two_logs_are_not_mixed(tmp_path: Path) -> None:
 
 def newer_superblock() -> bytes:
     page = bytearray(Superblock(SegmentState.OPEN, SEGMENT_BYTES, bytes(16), 1, 1).emit())
-    page[4] = 4
+    page[4] = 5
     return bytes(page)
 
 
@@ -139,7 +139,7 @@ def newer_superblock() -> bytes:
     ("name", "data", "text"),
     [
         ("segment-000009", b"\x7fELF" * 4096, "segment 9 is no segment of a kvlane log"),
-        ("segment-000009", newer_superblock() * 2, "segment 9 has format 4"),
+        ("segment-000009", newer_superblock() * 2, "segment 9 has format 5"),
         ("segment-000009", b"short", "too short"),
         (
             "segment-000009",
