@@ -8,7 +8,7 @@ from dpu_agent.features.conversations.writes import Writes
 from kvlane.control.conversations import blocks_message
 from kvlane.control.v1.conversations_pb2 import WriteConversationRequest
 from kvlane.errors import ConversationUnavailableError
-from kvlane_tools.world.agents.chats import _commit
+from kvlane_tools.world.agents.chats import commit_rows
 from kvlane_tools.world.machine import key_rows
 from tests.support.cluster.operated_cluster import ADDRESSES, CHAT
 
@@ -23,7 +23,7 @@ def overwrite(agent, token, **fields):
         commit_id=token,
         **fields,
     )
-    return agent.loop.wait_for(_commit(agent, request, holds=False))
+    return agent.loop.wait_for(commit_rows(agent, request, holds=False))
 
 
 @pytest.mark.parametrize("versions", [1, 2])

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from kvlane.control.v1.conversations_pb2 import ConversationRecord
+from typing import NamedTuple
+
+from kvlane.control.v1.conversations_pb2 import ConversationRecord, ConversationVersion
 
 _OUTLINED_VERSIONS, _KEPT_PARTINGS = 16, 64
 
@@ -15,6 +17,47 @@ def stamp_of(record: ConversationRecord | None) -> bytes:
 def number_of(record: ConversationRecord) -> int:
     """Return the number of the newest version; 0 without one."""
     return record.facts.versions[-1].number if record.tips else 0
+
+
+class Standing(NamedTuple):
+    """A side's acknowledged commits. Of two sides that have parted, the higher one wins."""
+
+    number: int
+    """That of the newest version which is known to be acknowledged."""
+    may_be_acknowledged: bool
+    """False if all later versions have failed, or are still being committed."""
+
+
+def standing_of(record: ConversationRecord) -> Standing:
+    """Return a record's standing."""
+    newest = record.facts.versions[-1] if record.tips else ConversationVersion()
+    is_open = newest.is_in_doubt or not newest.unacknowledged
+    return Standing(newest.number - newest.unacknowledged, is_open)
+
+
+def without_failed(record: ConversationRecord) -> ConversationRecord:
+    """Return a record as it was before its failed commits, if it still has that version."""
+    number, may_be_acknowledged = standing_of(record)
+    numbers = [0, *(each.number for each in record.facts.versions)]
+    if may_be_acknowledged or number not in numbers:
+        return record
+    former, count = ConversationRecord(), numbers.index(number)
+    former.CopyFrom(record)
+    failed = {each.stamp for each in record.facts.versions[count:]}
+    del former.tips[count:], former.facts.versions[count:], former.repeats[:]
+    former.repeats.extend(each for each in record.repeats if each.number <= number)
+    former.arrivals[:] = [each for each in record.arrivals if each not in failed]
+    return former
+
+
+def has_commits_of(one: ConversationRecord, other: ConversationRecord) -> bool:
+    """Return whether a record has all commits of another that may have been acknowledged."""
+    return supersedes(one, other) or supersedes(one, without_failed(other))
+
+
+def outranks(one: ConversationRecord, other: ConversationRecord) -> bool:
+    """Return whether a side has a commit that the other lacks, and may win against it."""
+    return standing_of(one) >= standing_of(other) and not has_commits_of(other, one)
 
 
 def has_ended(one: ConversationRecord, other: ConversationRecord) -> bool:

@@ -7,7 +7,7 @@ COUNTERS = FigureGroup(
     "kvlane_conversation_",
     Gauge("kept", "conversations that this agent keeps"),
     Gauge("held", "conversations that are held"),
-    Gauge("forked", "renamed sides of forks by a partition, until they are dropped"),
+    Gauge("forked", "renamed sides of forked conversations, until they are dropped"),
     Gauge("copies", "replicas of other nodes' conversations"),
     Gauge("listed_blocks", "blocks that the kept versions list; a shared prefix counts once"),
     Gauge("drafts", "writers with uncommitted appends"),

@@ -12,7 +12,7 @@ from itertools import groupby, pairwise
 from operator import itemgetter
 
 from dpu_agent.config import ConversationsConfig
-from dpu_agent.features.conversations.ancestry import number_of, stamp_of
+from dpu_agent.features.conversations.ancestry import number_of, stamp_of, standing_of
 from dpu_agent.features.conversations.catalogue import Catalogue
 from dpu_agent.features.conversations.database import NEVER_MS
 from dpu_agent.features.conversations.drafts import Draft, Drafts
@@ -298,15 +298,26 @@ class Ledger:
                 f"the version would have {blocks} blocks, and the limit is "
                 f"{MAX_CONVERSATION_BLOCKS}; use larger blocks, or a window with drop_middle"
             )
-        number = number_of(record) + 1
-        facts.versions.add(
+        number, standing = number_of(record) + 1, standing_of(record)
+        version = facts.versions.add(
             number=number, stamp=stamp, tokens=tokens, committed_ms=now_ms, commit_id=commit_id
         )
+        if not self.commits_alone():
+            version.unacknowledged = 1 if standing.may_be_acknowledged else number - standing.number
         record.tips.append(tip)
         record.is_restored, facts.used_ms = False, now_ms
         self.refer(record, [tip], 1)
         self._remove_old_versions(record, now_ms)
         self.counts["commits_total"] += 1
+
+    def acknowledge(self, conversation: bytes) -> None:
+        """Sync that the newest version has its copies. Only then may its writer learn that."""
+        record = self.catalogue.load(conversation)
+        if record and record.tips and self.admits(record):
+            newest = record.facts.versions[-1]
+            if newest.unacknowledged:
+                newest.unacknowledged, newest.is_in_doubt = 0, False
+                self.save(record)
 
     def _remove_old_versions(self, record: ConversationRecord, now_ms: int) -> None:
         """Keep the last versions, and for each running lease the one that has asked for it."""

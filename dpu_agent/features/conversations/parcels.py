@@ -11,11 +11,14 @@ from hashlib import blake2b
 from dpu_agent.features.conversations.ancestry import (
     continues,
     follows,
+    has_commits_of,
     has_ended,
     note_parting,
     number_of,
     stamp_of,
+    standing_of,
     supersedes,
+    without_failed,
 )
 from dpu_agent.features.conversations.leases import set_leases, unseen_leases
 from dpu_agent.features.conversations.ledger import Ledger
@@ -197,17 +200,22 @@ def settle(
 ) -> bool:
     """Return whether our copy wins. If not, remove it, or rename it if it has commits of its own.
 
-    ``is_head`` says which of the two etcd names, and ``is_first`` breaks a tie. With
-    ``stays_as_copy``, a side without commits of its own becomes a copy.
+    Failed commits count for nothing, and the loser's are discarded. ``is_head`` says which of the
+    two etcd names, and ``is_first`` breaks a tie. With ``stays_as_copy``, a side without commits
+    of its own becomes a copy.
     """
 
     def rank(one: ConversationRecord, other: ConversationRecord, at: int) -> tuple[object, ...]:
         is_alive = ledger.admits(one) and not has_ended(other, one)
-        lineage = follows(one, other), is_head[at], number_of(one), one.moves
-        return is_alive, *lineage, stamp_of(one), is_first != at
+        has_all = follows(without_failed(one), without_failed(other))
+        standing = standing_of(one)
+        lineage = has_all, is_head[at], standing.may_be_acknowledged if has_all else standing
+        return is_alive, *lineage, number_of(one), one.moves, stamp_of(one), is_first != at
 
     if rank(ours, theirs, 0) > rank(theirs, ours, 1):
         return True
+    if ledger.admits(ours) and not continues(theirs, ours):
+        ours = _discard_failed(ledger, ours, theirs)
     if continues(theirs, ours) and theirs.copy_of:
         if (copy := ledger.catalogue.load(theirs.facts.id)) is not None:
             ledger.take_holds(copy, ours)
@@ -222,6 +230,17 @@ def settle(
     return False
 
 
+def _discard_failed(
+    ledger: Ledger, loser: ConversationRecord, winner: ConversationRecord
+) -> ConversationRecord:
+    """Take back a side's failed commits, if it has no others of its own."""
+    if not continues(winner, former := without_failed(loser)):
+        return loser
+    with ledger.changing(former):
+        ledger.refer(loser, loser.tips[len(former.tips) :], -1)
+    return former
+
+
 def retire_copy(ledger: Ledger, record: ConversationRecord) -> None:
     """Remove the copy beside a conversation that is here, or keep it as a fork."""
     _fork_diverged_copy(ledger, record)
@@ -232,7 +251,7 @@ def retire_copy(ledger: Ledger, record: ConversationRecord) -> None:
 
 def _fork_diverged_copy(ledger: Ledger, record: ConversationRecord) -> None:
     copy = ledger.catalogue.load(copy_id(record.facts.id))
-    if copy is not None and ledger.admits(copy) and not supersedes(record, copy):
+    if copy is not None and ledger.admits(copy) and not has_commits_of(record, copy):
         _rename_as_fork(ledger, copy)
 
 

@@ -68,6 +68,19 @@ class Chat(NamedTuple):
             for at, token in enumerate(tokens)
         ]
 
+    def write_request(
+        self, tokens: Sequence[int], kept_tokens: int, base: bytes
+    ) -> messages.WriteConversationRequest:
+        """Return the request that adds all but the first of these tokens to a version."""
+        return messages.WriteConversationRequest(
+            conversation=self.named,
+            blocks=blocks_message(self.blocks(tokens)[kept_tokens:]),
+            base=base,
+            kept_tokens=kept_tokens,
+            row_bytes=_ROW_BYTES,
+            terms=messages.ConversationTerms(idle_s=self.idle_s, window_tokens=self.window_tokens),
+        )
+
 
 class Chats:
     """Appends, reads and drops. No token is appended twice."""
@@ -168,27 +181,20 @@ class Chats:
         tokens = [each for each in tokens if each not in guesses]
         self._bases[token] = tokens
         added = [token, token | _GUESS] if chat.rewinds else [token]
-        blocks = chat.blocks([*(tokens or [PROMPT]), *added])[len(tokens) :]
-        request = messages.WriteConversationRequest(
-            conversation=chat.named,
-            blocks=blocks_message(blocks),
-            base=base.versions[-1].stamp if tokens else b"",
-            kept_tokens=len(tokens),
-            row_bytes=_ROW_BYTES,
-            terms=messages.ConversationTerms(idle_s=chat.idle_s, window_tokens=chat.window_tokens),
-            commit_id=token,
-        )
+        whole = [*(tokens or [PROMPT]), *added]
+        request = chat.write_request(whole, len(tokens), base.versions[-1].stamp if tokens else b"")
+        request.commit_id = token
         holds = chat.is_held and _PLAIN_LEASE not in base.leases
         for number in range(_TRIES):
             request.draft = token * _TRIES + number
             try:
-                facts = await hosts.call(agent, _commit(agent, request, holds=holds))
+                facts = await hosts.call(agent, commit_rows(agent, request, holds=holds))
                 turn.is_acknowledged, outcome = True, "OK"
                 turn.is_held = _PLAIN_LEASE in facts.leases
                 history.rewound |= guesses
                 break
             except KvlaneError as error:
-                outcome, request.repeated_tokens = str(error), blocks[-1].end
+                outcome, request.repeated_tokens = str(error), len(whole)
                 if isinstance(error, StaleVersionError) or not (
                     other := self._cluster.choose_agent()
                 ):
@@ -223,7 +229,7 @@ async def _find(
     return [*await agent.keeper.find(request), *elsewhere]
 
 
-async def _commit(
+async def commit_rows(
     agent: SimulatedAgent, asked: messages.WriteConversationRequest, *, holds: bool
 ) -> messages.Conversation:
     """List the blocks in a draft, store them, and commit."""

@@ -18,6 +18,7 @@ from kvlane_tools.world.agents.agent import SimulatedAgent
 from kvlane_tools.world.agents.chat_changes import ChatChanges
 from kvlane_tools.world.agents.chats import Chat, Chats, commit_of
 from kvlane_tools.world.agents.cluster import Cluster
+from kvlane_tools.world.agents.crash import SingleCrash
 from kvlane_tools.world.agents.engines import Engines
 from kvlane_tools.world.agents.etcd import SETTINGS_KEY
 from kvlane_tools.world.agents.hosts import PLAIN, SECRET, Blocks, Hosts, Values
@@ -54,7 +55,7 @@ class Claims:
         self._changes, self._engines = changes, engines
 
     async def check_all(self, forget: Forget) -> None:
-        """Check everything, once before and once after a member is silent."""
+        """Check everything, once before and once after a member is silent. Then one crashes."""
         hosts = self._hosts
         if not await self.settle(forget):
             return
@@ -70,6 +71,10 @@ class Claims:
             await self._check_writers()
             if await self.settle(forget):
                 await self._check_reads()
+        if not hosts.faults and len(self._cluster.machines) > hosts.copies > 1:
+            await (crash := SingleCrash(self._cluster, hosts)).play()
+            if await self.settle(forget):
+                await crash.check()
 
     # Settling
 

@@ -7,10 +7,12 @@ Invariants:
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Mapping, Sequence
 
 from dpu_agent.cluster.membership.roster import Rumor
+from dpu_agent.features.cluster.conversations.calls import others
 from dpu_agent.features.cluster.conversations.copies import ConversationCopies
 from dpu_agent.features.cluster.conversations.freshness import UNMET, Freshness, Survey
 from dpu_agent.features.cluster.conversations.heads import (
@@ -24,6 +26,8 @@ from dpu_agent.features.cluster.conversations.heads import (
 from dpu_agent.features.cluster.journal.away import way_out
 from dpu_agent.features.cluster.journal.deletions import Deletions
 from dpu_agent.features.cluster.transport.edge import Edge
+from dpu_agent.features.cluster.transport.liveness import while_alive
+from dpu_agent.features.cluster.transport.sockets import PEER_ERRORS
 from dpu_agent.features.conversations.ancestry import supersedes
 from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.members import IsFresh
@@ -123,6 +127,7 @@ class Agreement:
                     effect="the commit may or may not last",
                     remedy=f"{error.remedy}, then commit again",
                 ) from None
+        await self._keeper.run(self._keeper.ledger.acknowledge, conversation)
 
     async def require_known(self, record: ConversationRecord) -> None:
         """Without etcd, absent members must know one that runs here, or they could confirm a drop.
@@ -286,6 +291,7 @@ class Agreement:
                 record.heads.extend([head.stamp] if head.revision and not head.dropped_at else [])
         for _ in range(_DROP_ROUNDS):
             deletion, asked = self._new_drop(record), set(self._roster.by_boot)
+            await self._tell_keepers(record, deletion)
             spread = await self._deletions.spread(deletion)
             if not (unasked := await self._find_unasked(asked, spread.views)):
                 break
@@ -307,6 +313,22 @@ class Agreement:
         deletion.stamp = max(deletion.stamp, record.born + 1)
         deletion.ended_heads.extend(sorted(heads_of(record)) if self._heads else ())
         return deletion
+
+    async def _tell_keepers(self, record: ConversationRecord, deletion: Deletion) -> None:
+        """The replicas learn a drop before the journal here does.
+
+        Or else one could take over after a crash, and this member's return would end its commits.
+        """
+        edge = self._edge
+
+        async def tell(keeper: Rumor) -> None:
+            packet = Packet(remove=b"", deletion=deletion, receiver=keeper.boot)
+            telling = asyncio.ensure_future(edge.ask(keeper.address, packet))
+            with contextlib.suppress(*PEER_ERRORS):  # the drop is then not confirmed
+                await while_alive(edge, keeper.boot, telling, edge.call_timeout_s)
+
+        keepers = [each for each in others(edge) if each.identity in record.keepers]
+        await asyncio.gather(*map(tell, keepers))
 
     async def _find_unasked(self, asked: Container[int], views: Mapping[int, str]) -> list[str]:
         """Return the members that have come during a drop, also if only others have met them."""

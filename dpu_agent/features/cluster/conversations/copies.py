@@ -28,9 +28,12 @@ from dpu_agent.features.cluster.transport.sockets import PEER_ERRORS
 from dpu_agent.features.conversations import parcels
 from dpu_agent.features.conversations.ancestry import (
     continues,
+    has_commits_of,
     has_ended,
     number_of,
+    outranks,
     supersedes,
+    without_failed,
 )
 from dpu_agent.features.conversations.drafts import NO_SESSION, Draft, is_mere_list
 from dpu_agent.features.conversations.keeper import Keeper, keys_of
@@ -40,7 +43,11 @@ from dpu_agent.features.conversations.tree import token_key_ids
 from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.capsule import KeyArray, KeyStatus
-from kvlane.cluster.v1.conversation_calls_pb2 import ConversationCall, ConversationParcel
+from kvlane.cluster.v1.conversation_calls_pb2 import (
+    ConversationAnswer,
+    ConversationCall,
+    ConversationParcel,
+)
 from kvlane.cluster.v1.gossip_pb2 import Deletion
 from kvlane.control.conversations import ID_BYTES
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
@@ -136,7 +143,9 @@ class ConversationCopies:
         files = {boot: plan.members[boot].member.files_id for boot in ranked}
         places = {files_id: place for place, files_id in enumerate(former)}
         ranked.sort(key=lambda boot: places.get(files[boot], len(places)))
-        record.sender = me.identity
+        record.sender, rivals = me.identity, list[ConversationRecord]()
+        if is_commit and (newest := record.facts.versions[-1]).unacknowledged:
+            newest.is_in_doubt = True  # for the copies, which do not learn the outcome
         if is_repair and not {*former}.issubset(record.former_keepers):
             # A keeper that lacks its copy may have taken over, and passed the conversation on.
             await keeper.run(self.note_former_keepers, conversation, former)
@@ -148,13 +157,19 @@ class ConversationCopies:
 
         async def offer(boot: int) -> None:
             has_former = is_commit and len(record.tips) > 1 and files[boot] in former
-            is_kept = await self._offer(plan.members[boot], record, has_former)
-            copying.note(boot, [0], [is_kept])
-            if not (is_kept or is_unreachable(boot)):
+            answer = await self._offer(plan.members[boot], record, has_former)
+            rivals.extend(answer.records)
+            copying.note(boot, [0], [answer.has])
+            if not (answer.has or is_unreachable(boot)):
                 copying.allow_another()
 
         while offers := copying.offers():
             await asyncio.gather(*map(offer, offers))
+            if is_commit and self.heads is None and any(outranks(each, record) for each in rivals):
+                self.uncompared.update(node.roster.peers)
+                raise ConversationUnavailableError(
+                    "another node has a commit that this one lacks; read the conversation"
+                )
         keepers = [files[boot] for boot in ranked if boot in copying.keepers[0]]
         if not (are_apart := copying.are_enough()[0]):
             if is_repair:
@@ -224,15 +239,18 @@ class ConversationCopies:
             parcels.note_former_keepers(record, added=added, cleared=cleared)
             self._ledger.save(record, durable=bool(added))
 
-    async def _offer(self, taker: Rumor, record: ConversationRecord, has_former: bool) -> bool:
+    async def _offer(
+        self, taker: Rumor, record: ConversationRecord, has_former: bool
+    ) -> ConversationAnswer:
+        answer = ConversationAnswer()
         try:
             for pack in (parcels.pack_newest, parcels.pack)[not has_former :]:
                 call = ConversationCall(copy=await self.pack(pack, record))
-                if (await ask(self._edge, taker, call, LONG_CALL_S)).has:
-                    return True
+                if (answer := await ask(self._edge, taker, call, LONG_CALL_S)).has:
+                    break
         except KvlaneError as error:
             self._edge.warn("%s keeps no copy of a conversation: %s", taker.address, error)
-        return False
+        return answer
 
     async def pack(
         self,
@@ -441,7 +459,7 @@ class ConversationCopies:
     async def has_newer_copy(self, record: ConversationRecord) -> bool:
         """Return whether another member's conversation is an old side of the copy here."""
         copy = await self._keeper.load(parcels.copy_id(record.facts.id))
-        if copy is None or not self._ledger.admits(copy) or supersedes(record, copy):
+        if copy is None or not self._ledger.admits(copy) or has_commits_of(record, copy):
             return False
         head = await self.head_of(record.facts.id)
         has_head = has_seen(copy, head) and not has_seen(record, head)
@@ -498,7 +516,7 @@ class ConversationCopies:
         """Apply ``parcels.settle`` to a locked conversation; return whether it keeps its name."""
         head = await self.head_of(ours.facts.id)
         is_head = [has_seen(each, head) for each in (ours, theirs)]
-        has_own_commits = not continues(theirs, ours)
+        has_own_commits = not (continues(theirs, ours) or continues(theirs, without_failed(ours)))
         discard = ConversationCall(discard=b"", originals=[ours])
         # The winner may lack copies or held blocks, and its member removes ours once it has them.
         stays = self.are_wanted and self._keeper.blocks.has_files and not theirs.copy_of

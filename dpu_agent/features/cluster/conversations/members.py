@@ -232,7 +232,7 @@ class ConversationMembers(Members):
             if self._roster.me.member.withholds and not call.HasField("discard"):
                 send(channel, await self._answer_withholding(call))
             elif call.HasField("copy"):
-                send(channel, ConversationAnswer(has=await self._keep_copy(call.copy, sender)))
+                send(channel, await self._answer_offer(call.copy, sender))
             elif call.take:
                 await self._give(call.id, packet.boot, channel)
             else:
@@ -301,6 +301,14 @@ class ConversationMembers(Members):
         if call.needs_blocks:
             return [each for each in records if not await self.copies.lacks_held(each, [asker])]
         return records
+
+    async def _answer_offer(
+        self, parcel: ConversationParcel, sender: Rumor | None
+    ) -> ConversationAnswer:
+        if await self._keep_copy(parcel, sender):
+            return ConversationAnswer(has=True)
+        sides = filter(None, await self._load_with_copy(parcel.record.facts.id))
+        return ConversationAnswer(records=filter(self._keeper.ledger.admits, sides))
 
     async def _keep_copy(self, parcel: ConversationParcel, sender: Rumor | None) -> bool:
         """Refuse a copy while the conversation itself is here, unless the sender's side wins."""
