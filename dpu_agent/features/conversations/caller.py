@@ -38,10 +38,8 @@ class SessionCaller:
     """The present one of a tenant with ``max_age_s``."""
     ages: BlockAges | None = None
 
-    def stored_scope(self, scope: bytes) -> bytes:
-        """Return a scope of the period's own, so that a conversation ends with its blocks."""
-        if not self.max_age_s:
-            return scope
+    def period_scope(self, scope: bytes) -> bytes:
+        """Return the scope that release 0.4.0 gives a conversation in the present period."""
         period = f"{self.max_age_s} {self.period}".encode()
         return blake2b(scope + period, digest_size=len(scope), person=b"period").digest()
 

@@ -9,6 +9,7 @@ from typing import NamedTuple
 import numpy as np
 
 from dpu_agent.base.key_set import KeySet
+from dpu_agent.features.conversations.ages import ERASED_MS, ERASED_NAME, MaxAges
 from dpu_agent.features.conversations.catalogue import COPIES
 from dpu_agent.features.conversations.database import NEVER_MS
 from dpu_agent.features.conversations.ledger import Ledger
@@ -27,6 +28,7 @@ _ROOMY = 0.7
 """Below this part, the displaced copies may come back."""
 _SAMPLED_COPIES = 15
 _CHOICE_LASTS_MS = 5_000
+_SWEEPS_PER_MAX_AGE = 16
 
 
 class Collected(NamedTuple):
@@ -39,6 +41,8 @@ class Collected(NamedTuple):
     is_urgent: bool = False
     crowded_out: ConversationRecord | None = None
     """A copy that another member shall get, before ``Collection.displace`` removes it."""
+    has_erased: bool = False
+    """Expired tokens or names have left their records."""
 
 
 class Reprieve:
@@ -58,9 +62,13 @@ class Reprieve:
 class Collection:
     """Runs in the ledger's thread, so no draft gains a block between check and deletion."""
 
-    def __init__(self, ledger: Ledger, discard: Callable[[Sequence[bytes]], int]) -> None:
+    def __init__(
+        self, ledger: Ledger, ages: MaxAges, discard: Callable[[Sequence[bytes]], int]
+    ) -> None:
         """``discard(keys)`` deletes the blocks that are not persistent, and counts them."""
-        self._ledger, self._discard = ledger, discard
+        self._ledger, self._ages, self._discard = ledger, ages, discard
+        self._swept_ms, self._swept_until = 0, b""
+        """The start of the last sweep for expired versions, and the id that a running one is at."""
         self._heaviest = "", 0
         """The namespace that a crowded catalogue takes from, and the end of that choice."""
         self._reprieves: list[Reprieve] = []
@@ -155,7 +163,39 @@ class Collection:
             if due and due[0].copy_of and not self._is_above(_NEARLY_FULL):
                 self._leaving = due[0].facts.id
                 return Collected(crowded_out=due[0])
-        return self._remove(due, counter, is_crowded) if due else Collected()
+        return self._remove(due, counter, is_crowded) if due else self._sweep(busy, now_ms)
+
+    def _sweep(self, busy: Container[bytes], now_ms: int) -> Collected:
+        """Erase the expired versions of the next records. No read waits for this."""
+        every_ms = 1000 * self._ages.shortest_s // _SWEEPS_PER_MAX_AGE
+        if not self._swept_until:
+            if not every_ms or abs(now_ms - self._swept_ms) < every_ms:
+                return Collected()
+            self._swept_ms = now_ms
+        page = f"id > ? ORDER BY id LIMIT {_CONVERSATIONS_AT_ONCE}"
+        records = self._ledger.catalogue.records(page, self._swept_until)
+        erased = [self._erase(each, busy, now_ms) for each in records]
+        self._swept_until = records[-1].facts.id if records else b""
+        return Collected(has_more=bool(records), has_erased=any(erased))
+
+    def _erase(self, record: ConversationRecord, busy: Container[bytes], now_ms: int) -> bool:
+        ledger, ages, facts = self._ledger, self._ages, record.facts
+        expired = [
+            at
+            for at, each in enumerate(facts.versions)
+            if each.oldest_ms != ERASED_MS and ages.has_expired(facts, each, now_ms)
+        ]
+        loses_name = facts.name != ERASED_NAME and ages.is_over(facts, now_ms)
+        if not ((expired or loses_name) and ledger.admits(record)):
+            return False
+        if facts.id in busy:
+            self._swept_ms = 0  # another sweep follows this one
+            return False
+        if loses_name:
+            facts.name, facts.is_rival = ERASED_NAME, False
+        ledger.erase(record, expired)
+        ledger.list_rivals()
+        return True
 
     def displace(self, copy: ConversationRecord) -> Collected:
         """Remove a copy that no other member has taken, unless it has changed meanwhile."""

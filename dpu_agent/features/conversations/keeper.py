@@ -12,15 +12,20 @@ from contextlib import suppress
 from typing import Any
 
 from dpu_agent.base.environment import Environment
-from dpu_agent.base.tenant_names import names_of
 from dpu_agent.config import AgentConfig
 from dpu_agent.core.local_blocks import LocalBlocks
+from dpu_agent.features.conversations.ages import (
+    MaxAges,
+    lost_blocks,
+    oldest_ms_of,
+    outlasting_hold,
+)
 from dpu_agent.features.conversations.clock import ConversationClock
 from dpu_agent.features.conversations.collection import Collected, Collection
 from dpu_agent.features.conversations.counters import COUNTERS
 from dpu_agent.features.conversations.drafts import Drafts
 from dpu_agent.features.conversations.holds import Holds
-from dpu_agent.features.conversations.ledger import Ledger, new_record, require_base, tip_of
+from dpu_agent.features.conversations.ledger import Ledger, new_record, require_base, version_of
 from dpu_agent.features.conversations.members import Members, unconfirmed_drop
 from dpu_agent.features.conversations.opening import open_catalogue
 from dpu_agent.features.conversations.order import Order
@@ -66,7 +71,7 @@ class Keeper:
     ) -> None:
         """Raise ``StorageError`` if the catalogue is unusable."""
         self.blocks, self.members = blocks, Members()
-        self._random, self._max_ages_s = environment.random, config.max_ages_s()
+        self._random, self.ages = environment.random, MaxAges(config.max_ages_s())
         files, lowest = blocks.files, blocks.stores[-1]
         holds = Holds(lowest, (files or lowest.shape).capacity_bytes, config)
         drafts = Drafts(holds, files.cold_keys if files else Counter())
@@ -81,7 +86,7 @@ class Keeper:
         )
         self._clock = ConversationClock(environment, self.ledger, self.run)
         self.now_ms = self._clock.now_ms
-        self.collection = Collection(self.ledger, self.blocks.discard)
+        self.collection = Collection(self.ledger, self.ages, self.blocks.discard)
         self.windows = Windows(self.ledger.tree)
         self._thread = environment.threads(1, "kvlane-conversations")
         self._failure = ""
@@ -139,10 +144,8 @@ class Keeper:
     def shown(self, record: ConversationRecord) -> Conversation:
         """Return a record's facts for a host. Nothing lasts beyond its tenant's ``max_age_s``."""
         facts = self.ledger.shown(record)
-        if age_ms := 1000 * self._max_ages_s.get(names_of(facts.namespace)[-1], 0):
-            end_ms = (facts.created_ms // age_ms + 1) * age_ms
+        if facts.versions and (end_ms := self.ages.end_ms(facts, facts.versions[-1])):
             facts.expires_ms = min(facts.expires_ms or end_ms, end_ms)
-            facts.leases.update({name: min(ms, end_ms) for name, ms in facts.leases.items()})
         facts.member = self.members.address
         return facts
 
@@ -163,9 +166,12 @@ class Keeper:
                 return None
             blocks = []
             if record.tips or request.version:
-                tip, tree = tip_of(record, request.version), self.ledger.tree
-                last = request.last_tokens
-                blocks = tree.listed(tip, tree.measure(tip)[1] - last if last else -1)
+                version, tip = version_of(record, request.version)
+                if self.ages.has_expired(record.facts, version, self.now_ms()):
+                    blocks = [each.listed for each in lost_blocks(version)]
+                else:
+                    last = request.last_tokens
+                    blocks = self.ledger.tree.listed(tip, version.tokens - last if last else -1)
             self.use(record)
             if not request.last_tokens:
                 self.windows.forget(conversation)
@@ -254,7 +260,7 @@ class Keeper:
                     record = await self._fork(record, request.fork)
                 case "revert":
                     require_base(record, request.revert.base)
-                    await self._branch(record, record, tip_of(record, request.revert.version))
+                    await self._branch(record, record, request.revert.version)
                 case "drop":
                     await self.drop(record)
                 case _:
@@ -270,6 +276,7 @@ class Keeper:
         if asked.ttl_ms:
             self.members.require_clock()
             await self.members.require_known(record)
+            await self._require_lasting_hold(record, asked.ttl_ms)
         self.is_used = True
         keys = await self.run(self.ledger.hold, record, asked, self.now_ms())
         if asked.ttl_ms:
@@ -279,17 +286,42 @@ class Keeper:
                 "too few nodes have synced the hold, so it may or may not last; see `kvlane "
                 "cluster status`, then hold again"
             )
-        if asked.ttl_ms and (lost_blocks := await self._count_lost(record)):
-            raise incomplete_hold(record.facts, lost_blocks)
+        if asked.ttl_ms and (lost_count := await self._count_lost(record)):
+            raise incomplete_hold(record.facts, lost_count)
+
+    def _needed_tips(self, record: ConversationRecord) -> Sequence[int]:
+        """Return the newest version's tip, unless an engine is about to replace that."""
+        is_replaced = not record.facts.row_bytes and self.ledger.drafts.of(record.facts.id)
+        return [] if is_replaced else record.tips[-1:]
 
     async def _count_lost(self, record: ConversationRecord) -> int:
-        """Count the newest version's absent blocks, unless an engine is about to replace it."""
+        keys = await self.run(lambda: self.ledger.tree.keys(self._needed_tips(record)))
+        return len(await self.absent(key_rows(keys)))
 
-        def listed() -> list[bytes]:
-            is_replaced = not record.facts.row_bytes and self.ledger.drafts.of(record.facts.id)
-            return [] if is_replaced else self.ledger.tree.keys(record.tips[-1:])
+    async def _require_lasting_hold(self, record: ConversationRecord, ttl_ms: int) -> None:
+        """Raise if the newest version or a draft would expire during a hold."""
+        facts, now_ms = record.facts, self.now_ms()
+        if not (max_age_s := self.ages.of(facts)):
+            return
 
-        return len(await self.absent(key_rows(await self.run(listed))))
+        def needs() -> tuple[KeyArray, int]:
+            tips, drafts = self._needed_tips(record), self.ledger.drafts.of(facts.id)
+            blocks = [each for tip in tips for each in self.ledger.tree.path(tip)]
+            blocks += [each for draft in drafts for each in draft.blocks]
+            oldest_ms = oldest_ms_of(facts, facts.versions[-1]) if tips else now_ms
+            return keys_of(blocks), oldest_ms + 1000 * max_age_s
+
+        keys, end_ms = await self.run(needs)
+        if now_ms + ttl_ms > end_ms:
+            raise outlasting_hold(max_age_s, end_ms - now_ms)
+        await self.secure(keys, facts.namespace, is_held=False, is_cache=True)
+        self.require_lasting(keys, max_age_s, now_ms + ttl_ms)
+
+    def require_lasting(self, keys: KeyArray, max_age_s: int, until_ms: int) -> None:
+        """Raise if blocks expire before a hold ends. Shared ones may be older than their tokens."""
+        ends_ms = 1000 * self.blocks.ages.ends_s(keys, max_age_s)
+        if (end_ms := int(ends_ms[ends_ms > 0].min(initial=until_ms))) < until_ms:
+            raise outlasting_hold(max_age_s, end_ms - self.now_ms())
 
     async def _secure_held(self, record: ConversationRecord, keys: KeyArray) -> None:
         """Secure the newly held blocks, and those that a failed hold has left outside the files."""
@@ -311,7 +343,7 @@ class Keeper:
     async def _fork(
         self, source: ConversationRecord, asked: messages.ConversationFork
     ) -> ConversationRecord:
-        tip, facts = tip_of(source, asked.version), source.facts
+        (version, _), facts = version_of(source, asked.version), source.facts
         if asked.stamp and all(each.stamp != asked.stamp for each in facts.versions):
             raise StaleVersionError(
                 "the conversation was dropped and begun anew; read it, and fork again"
@@ -328,20 +360,21 @@ class Keeper:
         if not await self.run(is_taken):
             async with self.members.alone_with(fork.facts.id, takes=False) as found:
                 if not (found.is_elsewhere or await self.run(is_taken)):
-                    await self._branch(fork, source, tip)
+                    await self._branch(fork, source, version.number)
                     return fork
         raise ConversationExistsError(
             f"conversation {asked.name!r} exists; drop it, or give the fork another name"
         )
 
     async def _branch(
-        self, record: ConversationRecord, source: ConversationRecord, tip: int
+        self, record: ConversationRecord, source: ConversationRecord, number: int
     ) -> None:
-        stamp = self.new_stamp()
+        (version, tip), stamp = version_of(source, number), self.new_stamp()
+        oldest_ms = oldest_ms_of(source.facts, version)
 
         def branch() -> None:
             self.ledger.require_admitted(source)  # a deletion does not wait for its lock
-            self.ledger.branch(record, tip, stamp, self.now_ms())
+            self.ledger.branch(record, tip, stamp, self.now_ms(), oldest_ms)
 
         async with self.members.committing(record, stamp) as heads:
             record.heads[:] = heads
@@ -388,7 +421,8 @@ class Keeper:
                         await self.members.release(step.keys, step.removed)
                     elif has_worked:
                         await self.run(self.ledger.catalogue.wipe_journal)
-                    has_worked = bool(step.removed) or (has_worked and step.has_more)
+                    has_worked = has_worked and step.has_more
+                    has_worked |= bool(step.removed) or step.has_erased
                 self._failure = ""
             except KvlaneError as error:
                 self._failure = error.cause

@@ -12,6 +12,7 @@ from itertools import groupby, pairwise
 from operator import itemgetter
 
 from dpu_agent.config import ConversationsConfig
+from dpu_agent.features.conversations.ages import ERASED_MS, lost_blocks, oldest_ms_of
 from dpu_agent.features.conversations.ancestry import number_of, stamp_of, standing_of
 from dpu_agent.features.conversations.catalogue import Catalogue
 from dpu_agent.features.conversations.database import NEVER_MS
@@ -33,6 +34,7 @@ from kvlane.control.v1.conversations_pb2 import (
     ConversationHold,
     ConversationRecord,
     ConversationTerms,
+    ConversationVersion,
     WriteConversationRequest,
 )
 from kvlane.errors import CapacityError, ConversationNotFoundError, StaleVersionError, StorageError
@@ -56,11 +58,12 @@ def new_record(namespace: str, scope: bytes, name: str, now_ms: int) -> Conversa
     return ConversationRecord(facts=facts, scope=scope)
 
 
-def tip_of(record: ConversationRecord, number: int = 0) -> int:
-    """Return the tip of a version, by default of the newest."""
+def version_of(record: ConversationRecord, number: int = 0) -> tuple[ConversationVersion, int]:
+    """Return a version and its tip, by default the newest."""
     kept = [each.number for each in record.facts.versions]
     if kept and (number in kept or not number):
-        return record.tips[kept.index(number) if number else -1]
+        at = kept.index(number) if number else -1
+        return record.facts.versions[at], record.tips[at]
     has = f"keeps the versions {_spans_of(kept)}; name one" if kept else "has no commit yet"
     raise ConversationNotFoundError(f"conversation {record.facts.name!r} {has}")
 
@@ -263,9 +266,11 @@ class Ledger:
         self._note_write(record)
         with self.changing(record):
             facts.terms.MergeFrom(request.terms)
-            facts.row_bytes, tip = request.row_bytes, root
-            if record.tips and not request.overwrites:
+            facts.name = request.conversation.name  # its expiry may have erased it
+            facts.row_bytes, tip, oldest_ms = request.row_bytes, root, now_ms
+            if record.tips and request.kept_tokens and not request.overwrites:
                 tip = tree.cut(record.tips[-1], request.kept_tokens)
+                oldest_ms = oldest_ms_of(facts, facts.versions[-1])
             for run in _runs(blocks) if request.row_bytes else [blocks]:
                 tip = tree.extend(
                     root, tree.cut(tip, run[0].start) if request.row_bytes else tip, run
@@ -273,7 +278,7 @@ class Ledger:
             if facts.terms.drop_middle:  # the whole path has no reference, and is collected
                 ends, _ = split_by_window(tree.path(tip), facts.terms)
                 tip = tree.extend(root, root, self.placeable(ends))
-            self._add_version(record, tip, stamp, now_ms, request.commit_id)
+            self._add_version(record, tip, stamp, now_ms, oldest_ms, request.commit_id)
             if request.HasField("repeated_tokens"):
                 record.repeats.append(facts.versions[-1])
                 del record.repeats[:-_KEPT_REPEATS]
@@ -281,16 +286,24 @@ class Ledger:
         if not request.overwrites:
             self.drafts.outdate(facts.id)
 
-    def branch(self, record: ConversationRecord, tip: int, stamp: bytes, now_ms: int) -> None:
+    def branch(
+        self, record: ConversationRecord, tip: int, stamp: bytes, now_ms: int, oldest_ms: int = 0
+    ) -> None:
         """Give a conversation, or a fork's new record, a version that another one has."""
         self._note_write(record)
         with self.changing(record):
-            self._add_version(record, tip, stamp, now_ms)
+            self._add_version(record, tip, stamp, now_ms, oldest_ms)
         if record.facts.row_bytes:
             self.drafts.outdate(record.facts.id)
 
     def _add_version(
-        self, record: ConversationRecord, tip: int, stamp: bytes, now_ms: int, commit_id: int = 0
+        self,
+        record: ConversationRecord,
+        tip: int,
+        stamp: bytes,
+        now_ms: int,
+        oldest_ms: int,
+        commit_id: int = 0,
     ) -> None:
         facts, (blocks, tokens) = record.facts, self.tree.measure(tip)
         if blocks > MAX_CONVERSATION_BLOCKS:
@@ -302,6 +315,7 @@ class Ledger:
         version = facts.versions.add(
             number=number, stamp=stamp, tokens=tokens, committed_ms=now_ms, commit_id=commit_id
         )
+        version.oldest_ms = oldest_ms
         if not self.commits_alone():
             version.unacknowledged = 1 if standing.may_be_acknowledged else number - standing.number
         record.tips.append(tip)
@@ -330,6 +344,17 @@ class Ledger:
             if facts.versions[at].number not in kept:
                 self.refer(record, [record.tips[at]], -1)
                 del record.tips[at], facts.versions[at]
+
+    def erase(self, record: ConversationRecord, positions: Sequence[int]) -> None:
+        """Leave only the lengths of some versions. Their nodes are then garbage."""
+        root = root_of(record)
+        with self.changing(record, durable=False):
+            for at in positions:
+                version, former = record.facts.versions[at], record.tips[at]
+                record.tips[at] = self.tree.extend(root, root, lost_blocks(version))
+                version.oldest_ms = ERASED_MS
+                self.refer(record, [record.tips[at]], 1)
+                self.refer(record, [former], -1)
 
     def refer(self, record: ConversationRecord, tips: Sequence[int], sign: int) -> None:
         """Add or remove the references of a conversation's versions, with their holds."""

@@ -123,8 +123,8 @@ def takes_copy(ledger: Ledger, parcel: ConversationParcel) -> bool:
         return False
     if (kept := ledger.catalogue.load(copy_id(sent.facts.id))) is None or not ledger.admits(kept):
         return not is_part
-    stamps = {each.stamp for each in kept.facts.versions}
-    if is_part and not stamps.issuperset(each.stamp for each in sent.facts.versions[:-1]):
+    here = {(each.stamp, each.oldest_ms) for each in kept.facts.versions}  # erased ones differ
+    if is_part and any((e.stamp, e.oldest_ms) not in here for e in sent.facts.versions[:-1]):
         return False
     return supersedes(sent, kept)
 

@@ -21,6 +21,7 @@ from dpu_agent.features.conversations.caller import SessionCaller
 from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.ledger import new_record
 from dpu_agent.features.conversations.members import out_of_reach, unconfirmed_drop
+from dpu_agent.features.conversations.parcels import copy_id
 from dpu_agent.features.conversations.writes import Writes
 from dpu_agent.security.policy import DELETE, READ, WRITE
 from dpu_agent.tiers.lower_tier import key_rows
@@ -108,10 +109,7 @@ class ConversationService(conversations_pb2_grpc.ConversationServiceServicer):
     def _caller(
         self, named: messages.ConversationName, operation: str
     ) -> tuple[SessionCaller, bytes]:
-        """Return the session, which the gate has found to be the caller's own, and the id.
-
-        ``named`` gets the scope as the catalogue has it.
-        """
+        """Return the session, which the gate has found to be the caller's own, and the id."""
         require_name(named.name)
         if len(named.scope) != ID_BYTES:
             raise errors.ConfigError(f"the scope has {len(named.scope)} bytes; send {ID_BYTES}")
@@ -133,13 +131,26 @@ class ConversationService(conversations_pb2_grpc.ConversationServiceServicer):
             period,
             self._keeper.blocks.ages,
         )
-        named.scope = caller.stored_scope(named.scope)
         return caller, conversation_id(namespace, named.scope, named.name)
+
+    async def _locate(
+        self, named: messages.ConversationName, operation: str
+    ) -> tuple[SessionCaller, bytes]:
+        """Do as ``_caller``. A conversation of release 0.4.0 gives ``named`` its period's scope."""
+        keeper, (caller, conversation) = self._keeper, self._caller(named, operation)
+        if not caller.max_age_s or await keeper.load(conversation):
+            return caller, conversation
+        scope = caller.period_scope(named.scope)
+        former = conversation_id(caller.namespace, scope, named.name)
+        is_here = await keeper.load(former) or await keeper.load(copy_id(former))
+        if is_here or await keeper.members.record_elsewhere(former + copy_id(former)):
+            named.scope, conversation = scope, former
+        return caller, conversation
 
     async def _read(
         self, request: messages.ReadConversationRequest
     ) -> messages.ReadConversationResponse:
-        caller, conversation = self._caller(request.conversation, READ)
+        caller, conversation = await self._locate(request.conversation, READ)
         while (response := await self._keeper.read(conversation, request)) is None:
             call = ConversationCall(id=conversation, read=request)
             answer, unheard = await self._keeper.members.forward(call)
@@ -177,7 +188,7 @@ class ConversationService(conversations_pb2_grpc.ConversationServiceServicer):
     async def _write(
         self, request: messages.WriteConversationRequest
     ) -> messages.WriteConversationResponse:
-        caller, _ = self._caller(request.conversation, WRITE)
+        caller, _ = await self._locate(request.conversation, WRITE)
         keys, sources = request.blocks.keys, request.join.sources
         if len(keys) > limits.MAX_WRITTEN_BLOCKS or len(sources) > limits.MAX_JOINED_BLOCKS:
             raise errors.ConfigError(
@@ -217,8 +228,10 @@ class ConversationService(conversations_pb2_grpc.ConversationServiceServicer):
         others, unheard = await self._keeper.members.find(ConversationCall(find=request))
         found = sorted([*others, *await self._keeper.find(request)], key=lambda each: each.id)
         page = found[: limits.CONVERSATIONS_PER_PAGE]
+        now_ms = self._keeper.now_ms()
+        left = [each for each in page if not self._keeper.ages.is_over(each, now_ms)]
         return messages.FindConversationsResponse(
-            conversations=[each for each in page if self._may(identity, READ, each.namespace)],
+            conversations=[each for each in left if self._may(identity, READ, each.namespace)],
             next=page[-1].id if len(page) == limits.CONVERSATIONS_PER_PAGE else b"",
             unheard=unheard,
         )
@@ -233,7 +246,7 @@ class ConversationService(conversations_pb2_grpc.ConversationServiceServicer):
         require_name(request.hold.lease or "-", "a lease's name")
         require_name(request.fork.name if kind == "fork" else named.name)
         if named.session:
-            caller, conversation = self._caller(named, _NEEDS[kind])
+            caller, conversation = await self._locate(named, _NEEDS[kind])
             changed = [await self._change_one(conversation, request, caller)]
         else:
             changed = await self._change_by_name(request, identity, _NEEDS[kind])

@@ -164,6 +164,7 @@ class Writes:
         async with self._keeper.members.alone_with(draft.conversation, takes=True) as found:
             if found.unheard and request.base:
                 raise out_of_reach(request.conversation.name, found.unheard)
+            await self._require_unexpired(draft, request, keys)
             record = await self._commit_in_turn(draft, request)
             # A keeper passes over the blocks that are gone, since older ones may be evicted.
             has_copies = is_whole and not (is_cache or self._ledger.commits_alone())
@@ -173,6 +174,22 @@ class Writes:
                     "last; see `kvlane status`, then commit again"
                 )
             return record
+
+    async def _require_unexpired(
+        self, draft: Draft, request: messages.WriteConversationRequest, keys: KeyArray
+    ) -> None:
+        """Raise if the appends follow expired tokens, or their rows would not last for a hold."""
+        keeper, ages = self._keeper, self._keeper.ages
+        if not (ages.shortest_s and (record := await keeper.load(draft.conversation))):
+            return
+        facts = record.facts
+        base = facts.versions[-1:] if request.kept_tokens and not request.overwrites else []
+        if any(ages.has_expired(facts, each, keeper.now_ms()) for each in base):
+            raise StaleVersionError(
+                "the conversation has reached its tenant's max_age_s; read it, and append again"
+            )
+        if request.row_bytes and facts.leases and (max_age_s := ages.of(facts)):
+            keeper.require_lasting(keys, max_age_s, max(facts.leases.values()))
 
     async def _has_lost_rows(self, committed: ConversationRecord, keys: KeyArray) -> bool:
         """Return whether a committed version lacks a block of its draft.

@@ -308,7 +308,7 @@ class ConversationMembers(Members):
         if await self._keep_copy(parcel, sender):
             return ConversationAnswer(has=True)
         sides = filter(None, await self._load_with_copy(parcel.record.facts.id))
-        return ConversationAnswer(records=filter(self._keeper.ledger.admits, sides))
+        return ConversationAnswer(records=[e for e in sides if self._keeper.ledger.admits(e)])
 
     async def _keep_copy(self, parcel: ConversationParcel, sender: Rumor | None) -> bool:
         """Refuse a copy while the conversation itself is here, unless the sender's side wins."""
