@@ -20,13 +20,13 @@ SLOT_BYTES: Mapping[str, int] = {
     "w_tinylfu": 32,
 }
 """The memory that each policy allocates for a slot."""
-_STORE_BYTES = 71
-"""A slot's key, state, hash entry, namespace, location and marks."""
+_STORE_BYTES = 75
+"""A slot's key, state, hash entry, namespace, age, location and marks."""
 _OWNER_BYTES = 9
 """The order of persistent blocks, which each share has for all slots."""
 _LOG_BYTES = 49
 """A record's place and its fingerprint."""
-_START_BYTES = 70
+_START_BYTES = 74
 """The list of a start. Dead records and tombstones take less than that in a running agent."""
 _EXTENT_BYTES = 56
 """A block's place in a memory tier, and its part of the free lists."""

@@ -16,8 +16,8 @@ memberLanes: 2
 creditSlack: 2
 sendQueueDepth: 256
 # The index: a slot in memory, a slot on SSD, and each share's policy for either.
-memorySlotBytes: 127
-ssdSlotBytes: 190
+memorySlotBytes: 131
+ssdSlotBytes: 198
 policyBytes:
   arc: 153
   clock: 18

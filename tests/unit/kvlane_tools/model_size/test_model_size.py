@@ -330,4 +330,4 @@ def test_the_index_of_the_ssds_is_given_alone_and_in_a_cluster() -> None:
     files = sized(LLAMA_8B, "--nvme-capacity=128TB")["nvme"]
     assert files["member_index_bytes"] - files["index_bytes"] == 72 * files["blocks"]
     assert 0.9 * files["blocks"] < files["usable_blocks"] < files["blocks"]
-    assert (round(files["index_bytes"] / 1e9), round(files["member_index_bytes"] / 1e9)) == (13, 17)
+    assert (round(files["index_bytes"] / 1e9), round(files["member_index_bytes"] / 1e9)) == (13, 18)
