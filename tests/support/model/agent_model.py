@@ -18,6 +18,7 @@ A ``Story`` plays seeded steps through the public API, and checks these claims:
 ``race_model`` adds those of two writers, ``customer_model`` those of customers, and
 ``flow_model`` those of lost connections. ``order_model`` adds those of late STOREs.
 ``age_model`` adds those of ``max_age_s``.
+``owner_model`` adds those of clears by name.
 A new step is a method of ``Story``, with its name in ``CALLS`` or ``UPHEAVALS``.
 """
 
@@ -56,6 +57,7 @@ from tests.support.model.flood_model import SECRET, TIER_BYTES, FloodSteps
 from tests.support.model.flow_model import FlowSteps
 from tests.support.model.nvme_model import NVME_CALLS, NVME_OPTIONS, NvmeSteps
 from tests.support.model.order_model import OrderSteps
+from tests.support.model.owner_model import OwnerSteps
 from tests.support.model.race_model import RACE_CALLS, RaceSteps
 from tests.support.offload.codec_tables import tables_in, tables_of
 from tests.support.offload.pipelines import AES, KeyPlace
@@ -70,6 +72,7 @@ UPHEAVALS += ("lose_directories", "lose_files", "lose_machine", "leave", "damage
 UPHEAVALS += ("fill_with_persistent", "serve_customers", "lose_connections")
 UPHEAVALS += ("delete_behind_stores",)
 UPHEAVALS += ("outlive_blocks",)
+UPHEAVALS += ("retire_model",)
 CALLS_BETWEEN, DIRECTORIES = 40, 4
 _READS = 3
 """A read may miss a block that is being moved, or that another member sends too late."""
@@ -163,6 +166,7 @@ class Story(
     FlowSteps,
     NvmeSteps,
     OrderSteps,
+    OwnerSteps,
     RaceSteps,
 ):
     """One seed's steps. A broken claim raises ``AssertionError``."""
