@@ -42,7 +42,6 @@ class Nodes:
         target: str,
         tls_directory: str | Path,
         *,
-        all_nodes: bool = True,  # noqa: ARG002
         show: ShowProgress = lambda _name: nullcontext(),
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
         tls_names: Sequence[str] = (),

@@ -209,7 +209,7 @@ def _reach(agent: NamedAgent) -> Nodes | KvlaneError:
     if agent.target is not None:
         parse_endpoint(agent.target)
     try:
-        return Nodes(*agent.access(), all_nodes=True, show=progress_of)
+        return Nodes(*agent.access(), show=progress_of)
     except KvlaneError as error:
         return error
 
