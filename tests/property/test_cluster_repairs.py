@@ -137,9 +137,11 @@ def test_a_repair_does_not_make_hosts_miss_the_blocks_of_a_busy_member(new_clust
 def test_cached_blocks_without_their_data_key_make_no_replica(new_cluster, tmp_path):
     first, second = (cluster := new_cluster(ADDRESSES, 2)).start(2)
     assert cluster.commit(first, Chat(SECRET, "chat", is_held=False))
-    offload = replace(cluster.site.config.offload, key_directory=str(tmp_path / "other keys"))
+    places = {"key_directory": "other keys", "master_key_file": "other master"}
+    places = {setting: str(tmp_path / name) for setting, name in places.items()}
+    offload = replace(cluster.site.config.offload, **places)
     cluster.site.config = replace(cluster.site.config, offload=offload)
-    KeyDirectory(offload).prepare(may_create_master=False)
+    KeyDirectory(offload).prepare(may_create_master=True)
     keyless, keys = cluster.start(1)[0].agent, rows_of(b"".join(first.disk.blocks))
     keyless.loop.wait_for(keyless.keeper.members.fetch(keys, SECRET))
     assert keyless.loop.wait_for(keyless.parts.blocks.try_to_keep(keys)).all()

@@ -147,12 +147,28 @@ def test_a_member_that_returns_knows_of_a_destruction_before_it_serves(keys):
     assert keys.directory(away).destroyed_ids() == keys.destroyed != set()
 
 
-@pytest.mark.slow
-def test_the_replica_of_a_commit_has_the_key_of_its_tokens(keys, monkeypatch):
+@pytest.fixture
+def without_rounds(monkeypatch):
     async def never(*_):
         pass
 
     monkeypatch.setattr(KeyExchange, "_learn_from", never)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("without_rounds")
+def test_a_member_that_leaves_hands_cached_blocks_over_with_their_keys(keys):
+    giver, *others = keys.machines
+    agent, key = giver.agent, key_of(SECRET, 0)
+    agent.loop.wait_for(agent.lane.store(agent.session(SECRET), {key: key}, persistent=False))
+    assert agent.loop.wait_for(agent.member.hand_over()).taken == 1
+    made = keys.directory(giver).read(SECRET).wrapped
+    assert any(keys.directory(each).read(SECRET).wrapped == made for each in others)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("without_rounds")
+def test_the_replica_of_a_commit_has_the_key_of_its_tokens(keys):
     writer, *others = keys.machines
     assert keys.cluster.commit(writer, Chat(SECRET, "chat", is_held=False))
     made = keys.directory(writer).read(SECRET).wrapped

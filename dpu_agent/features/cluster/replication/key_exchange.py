@@ -61,6 +61,11 @@ class KeyExchange:
             edge.serve("data_keys", self._on_question)
             self._needed.missing.join(self._await_key)
 
+    @property
+    def has_directory(self) -> bool:
+        """Whether the agent has keys."""
+        return self._directory is not None
+
     async def keep_learning(self) -> None:
         """Notice the changes of other writers to the key directory, and ask a peer, for ever."""
         while True:

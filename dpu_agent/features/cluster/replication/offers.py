@@ -195,6 +195,9 @@ class Offers:
             )
         if offer.persistent:
             await self._persist(keys, statuses, offer, holder)
+        elif self._intake.data_keys.has_directory:  # the holder may leave with their keys
+            rows = np.flatnonzero(statuses == OK)
+            statuses[rows[~await self._intake.are_usable(keys[rows], holder)]] = KeyStatus.BAD_DATA
         if roster.me.member.draining:  # its own handover may have missed these blocks
             channel.close()
         else:
