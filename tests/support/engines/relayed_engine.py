@@ -24,6 +24,8 @@ class RelayedEngine:
             stack.enter_context(closing(AgentLink(self._relay.control, name, **settings)))
             for name in (Namespace(name=each) for each in names)
         ]
+        for link in self.links:  # else it would find the other nodes of a cluster by itself
+            link._supervisor._moves = None
 
     def close(self):
         self._stack.close()
