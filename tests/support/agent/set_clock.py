@@ -3,11 +3,10 @@
 import os
 import runpy
 import sys
-import time
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-from dpu_agent.base.environment import Environment
+from dpu_agent.base.environment import THIS_MACHINE, Environment
 from dpu_agent.cache.ages import AgeClock
 from host_driver.emulated import LaunchedAgent, spawn_program
 from tests.support.waiting import wait_until
@@ -50,7 +49,7 @@ class SetClock:
             wait_until(lambda p=process, seen=seen: seen.exists() or p.poll() is not None)
 
     def jump_to(self, unix_s):
-        self.jump(unix_s - int(time.time()) - self._shift_s)
+        self.jump(unix_s - THIS_MACHINE.wall_ms() // 1000 - self._shift_s)
 
 
 def _seen_by(file, pid, shift_s):

@@ -7,12 +7,17 @@
 
 import time
 
+from dpu_agent.base.environment import THIS_MACHINE
 from host_driver import KeyStatus
 from tests.support.waiting import wait_until
 
 AGED_NAMESPACE, MAX_AGE_S = "aged/model", 20
 AGED_TENANT = {"max_age_s": MAX_AGE_S}
 _BLOCKS, _COPIED_AFTER_S = 4, 3
+
+
+def _now_s():
+    return THIS_MACHINE.wall_ms() / 1000
 
 
 class AgeSteps:
@@ -22,11 +27,11 @@ class AgeSteps:
         """Store blocks, restart, have all members fetch them, and wait for their end."""
         keys = [self._rng.randbytes(32) for _ in range(_BLOCKS)]
         blocks, began_s, ended_s = self._store_aged(keys)
-        wait_until(lambda: time.time() > ended_s + _COPIED_AFTER_S)
+        wait_until(lambda: _now_s() > ended_s + _COPIED_AFTER_S)
         for member in self._running():
             member.end(cleanly=False)
         self._start_all()
-        while time.time() < ended_s + MAX_AGE_S:
+        while _now_s() < ended_s + MAX_AGE_S:
             self._require_aged(keys, blocks, began_s)
             time.sleep(0.5)  # the pace of the reads
         for member in self._members:
@@ -36,18 +41,18 @@ class AgeSteps:
 
     def _store_aged(self, keys):
         """Return new blocks, and the times before and after their STORE."""
-        blocks, began_s = [self._rng.randbytes(4096) for _ in keys], time.time()
+        blocks, began_s = [self._rng.randbytes(4096) for _ in keys], _now_s()
         stored = self._aged_dpu(self._rng.choice(self._members)).store(
             keys, blocks, persistent=True
         )
         assert set(stored.statuses) == {KeyStatus.OK}, "an expired key takes no new block"
-        return blocks, began_s, time.time()
+        return blocks, began_s, _now_s()
 
     def _require_aged(self, keys, blocks, stored_s):
         found = [self._read_aged(member, keys) for member in self._members]
         for block, *came in zip(blocks, *found, strict=True):
             assert set(came) <= {block, None}, "an expired block hides its successor"
-            if time.time() < int(stored_s) + MAX_AGE_S:
+            if _now_s() < int(stored_s) + MAX_AGE_S:
                 assert block in came, "a block ends before max_age_s"
                 self.counts["young hits"] += 1
 
