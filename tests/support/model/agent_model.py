@@ -19,6 +19,7 @@ A ``Story`` plays seeded steps through the public API, and checks these claims:
 ``flow_model`` those of lost connections. ``order_model`` adds those of late STOREs.
 ``age_model`` adds those of ``max_age_s``.
 ``owner_model`` adds those of clears by name.
+``engine_model`` adds those of an engine's own cache.
 A new step is a method of ``Story``, with its name in ``CALLS`` or ``UPHEAVALS``.
 """
 
@@ -53,6 +54,7 @@ from tests.support.model.age_model import AGED_NAMESPACE, AGED_TENANT, AgeSteps
 from tests.support.model.chat_model import CHAT_CALLS, SECRET_TOKENS, VERSIONS, ChatSteps
 from tests.support.model.coded_model import CODED_CALLS, CODED_TENANT, LAYOUT, CodedSteps
 from tests.support.model.customer_model import SHOP_TENANT, CustomerSteps
+from tests.support.model.engine_model import EngineSteps
 from tests.support.model.flood_model import SECRET, TIER_BYTES, FloodSteps
 from tests.support.model.flow_model import FlowSteps
 from tests.support.model.nvme_model import NVME_CALLS, NVME_OPTIONS, NvmeSteps
@@ -162,6 +164,7 @@ class Story(
     ChatSteps,
     CodedSteps,
     CustomerSteps,
+    EngineSteps,
     FloodSteps,
     FlowSteps,
     NvmeSteps,
@@ -213,7 +216,8 @@ class Story(
                             self._calls(CALLS_BETWEEN // 4, "flood")
                         elif index % 4 == 3:
                             self._step("clear")
-                        self._step(upheaval)
+                        with self._engine_away_for(upheaval):
+                            self._step(upheaval)
                 self._calls(CALLS_BETWEEN)
                 self._step("cut_power")
             except AssertionError as error:
