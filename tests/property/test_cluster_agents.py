@@ -114,6 +114,7 @@ def test_a_commit_whose_rows_are_lost_while_it_waits_is_not_acknowledged(is_plan
 
     async def lose_rows_once(self, draft, request):
         is_first_try = request.commit_id not in lost and not request.HasField("repeated_tokens")
+        is_first_try &= not request.conversation.name.startswith("crash")  # never repeated
         if is_first_try and not self._ledger.commits_alone():  # so the host stores them again
             lost[request.commit_id] = draft.blocks[-1].key
             await self._blocks.delete_older(key_rows([draft.blocks[-1].key]), np.array([NEVER]))
