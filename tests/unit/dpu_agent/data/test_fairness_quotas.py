@@ -57,6 +57,7 @@ def test_blocks_that_a_lower_tier_has_at_the_start_count_once() -> None:
     before = SharedLane(limited(stored_bytes=2 * BLOCK_BYTES))
     before.call(before.host("a"), Opcode.STORE, 1, 2)
     fairness = limited(stored_bytes=3 * BLOCK_BYTES)
+    fairness.sources.owner_of_name("a")  # as a start numbers the owners that it finds
     rig, _other_lane = (SharedLane(fairness, cold=before.store) for _ in range(2))
     host = rig.host("a")
     assert [rig.call(host, Opcode.STORE, n).status for n in (3, 4)] == [OK, OVER_QUOTA]
