@@ -47,7 +47,7 @@ BANS = (
         # Spans, conversations, tables and OPI's Ping do too; a condition names that clock's jumps.
         r"^(emulator/pyverbs/cq|tests/unit/emulator/pyverbs/test_pyverbs_cq"
         r"|dpu_agent/telemetry/events/opening"
-        r"|host_driver/nodes"  # a clear's generation is its date
+        r"|host_driver/(nodes|control)"  # agents of 0.4.0 do not tell the date of a clear
         # An engine's start is compared with the times of its model's files.
         r"|host_driver/integrations/(file_digests|folder_name|sglang/weights|vllm/model_identity)"
         r"|tests/engines/vllm/(stored_bytes|test_keyed_settings)"
@@ -66,6 +66,8 @@ BANS = (
         # Backups hide the AWS variables from their S3 client.
         rf"{_EDGE}|^(proto/kvlane/kernels/jit/folder|kvlane_tools/pytest_plugin"
         r"|dpu_agent/features/backup/buckets"
+        # systemd and XDG name the default state folder in variables.
+        r"|dpu_agent/core/generations"
         # Kernels link their libraries before any configuration is read.
         r"|proto/kvlane/kernels/native/symbols"
         # Only variables reach a build under pip, its compilers, and the plugins of engines.

@@ -138,7 +138,7 @@ def test_a_node_with_tls_audits_the_administrator_of_a_passed_clear(tmp_path):
         wait_until(lambda: len(view().members) == 2)
         ann.store([key := bytes(range(32))], [b"block"])
         assert "administer" in run(near, f"clear --yes --tls-directory={tmp_path}/ann", 2)
-        run(near, f"clear --yes --tenant=ann --tls-directory={tmp_path}/root")
+        run(near, f"clear --yes --tenant=ann --tls-directory={tmp_path / 'root'}")
         assert ann.get(key) is None
         record = far.await_record(identity=f"{HOST}root", target="clear ann", outcome="ok")
         assert near.cluster in record.values()
