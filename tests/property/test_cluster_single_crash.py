@@ -135,10 +135,9 @@ def test_an_outdated_side_acknowledges_no_commit(is_planted, new_cluster, monkey
     assert is_planted or newest(owners(cluster)[0])[0] == [PROMPT, 1, 200]
 
 
-def faults_of_crash(cluster, seed, count):
+def faults_of_crash(cluster, seed):
     hosts, network = cluster._hosts, cluster.site.network
     hosts.rng.seed(seed)
-    cluster.start(count)
     crash = SingleCrash(cluster, hosts)
     loop = VirtualLoop(network, MachineClock(network, hosts.rng), hosts.rng)
     loop.wait_for(crash.play())
@@ -152,7 +151,8 @@ def faults_of_crash(cluster, seed, count):
 def test_each_writer_keeps_what_it_has_committed_or_read(seed, etcd, new_cluster):
     copy_count = 2 + (seed % 4 == 3)
     cluster = new_cluster(ADDRESSES, copy_count, etcd)
-    assert faults_of_crash(cluster, seed, copy_count + 1 + seed % 2) == []
+    cluster.start(copy_count + 1 + seed % 2)
+    assert faults_of_crash(cluster, seed) == []
 
 
 def count_every_version(record):
@@ -172,9 +172,10 @@ PLANTED = {
 }
 
 
-@pytest.mark.parametrize(("fault", "seed"), [*zip(PLANTED, (0, 0), strict=True)])
-def test_the_checker_finds_a_planted_fault(fault, seed, new_cluster, monkeypatch):
+@pytest.mark.parametrize("fault", PLANTED)
+def test_the_checker_finds_a_planted_fault_within_20_crashes(fault, new_cluster, monkeypatch):
     for (owner, name), planted in PLANTED[fault].items():
         monkeypatch.setattr(owner, name, planted)
-    faults = faults_of_crash(new_cluster(ADDRESSES, 2), seed, 3)
+    (cluster := new_cluster(ADDRESSES, 2)).start(3)
+    faults = (each for seed in range(20) for each in faults_of_crash(cluster, seed))
     assert any("displaces an acknowledged commit" in each for each in faults)

@@ -40,7 +40,8 @@ class SingleCrash:
     def __init__(self, cluster: Cluster, hosts: Hosts) -> None:
         self._cluster, self._hosts, self._rng = cluster, hosts, hosts.rng
         self._tokens = itertools.count(_FIRST_TOKEN)
-        self._writers = [_Writer(Chat(PLAIN, f"crash-{each}")) for each in range(_WRITERS)]
+        names = (f"crash-{hosts.now}-{each}" for each in range(_WRITERS))
+        self._writers = [_Writer(Chat(PLAIN, name)) for name in names]
         self._dying = self._rng.choice(cluster.machines)
         self._others = [each for each in cluster.machines if each is not self._dying]
 

@@ -1,9 +1,8 @@
 """A tenant's ``max_age_s`` ends its conversations, and no hold that cannot last is granted."""
 
-import time
-
 import pytest
 
+from dpu_agent.base.environment import THIS_MACHINE
 from host_driver import ConversationClient
 from host_driver.conversations.calls import ConversationCalls
 from kvlane.control.conversations import ListedBlock
@@ -27,6 +26,10 @@ from tests.support.waiting import wait_until
 DAY_S = 86_400
 
 
+def now_s():
+    return THIS_MACHINE.wall_ms() / 1000
+
+
 def limit(max_age_s):
     return f"--set=tenants.aged={{max_age_s: {max_age_s}}}"
 
@@ -41,12 +44,12 @@ def test_a_hold_is_granted_only_within_the_age(agent):
     with host(agent, "aged") as dpu:
         with pytest.raises(ConfigError, match="cannot last"):
             dpu.conversation("empty").hold(DAY_S + 1)
-        before_s, tokens = time.time(), say(chat := dpu.conversation("held"), 0, 40)
+        before_s, tokens = now_s(), say(chat := dpu.conversation("held"), 0, 40)
         chat.hold(DAY_S - 600)
         with pytest.raises(ConfigError, match=f"max_age_s of {DAY_S} in .* cannot last"):
             chat.hold(DAY_S)
         (shown,) = ConversationClient(agent.control, tenant="aged").find("held").conversations
-        assert before_s - 1 < shown.expires_ms / 1000 - DAY_S <= time.time()
+        assert before_s - 1 < shown.expires_ms / 1000 - DAY_S <= now_s()
         assert 0 < shown.leases[""] < shown.expires_ms
         assert heard(chat) == tokens
 
@@ -55,8 +58,8 @@ def test_a_hold_is_granted_only_within_the_age(agent):
 def test_older_rows_that_a_conversation_shares_bound_its_holds(agent):
     with host(agent, "aged") as dpu:
         say(first := dpu.conversation("first"), 1, 2 * BLOCK_TOKENS)
-        until_s = time.time() + 4
-        wait_until(lambda: time.time() > until_s)
+        until_s = now_s() + 4
+        wait_until(lambda: now_s() > until_s)
         say(second := dpu.conversation("second"), 1, 2 * BLOCK_TOKENS)
         keys = chain(dpu, tokens_of(1, BLOCK_TOKENS))
         listed = [ListedBlock(bytes(keys[0]), 0, BLOCK_TOKENS, BLOCK_BYTES)]
