@@ -16,7 +16,7 @@ from kvlane_tools.world.agents.chats import PROMPT, Chat, commit_rows
 from kvlane_tools.world.agents.cluster import Cluster, Machine
 from kvlane_tools.world.agents.hosts import PLAIN, Hosts
 
-_WRITERS, _FIRST_TOKEN = 4, 1 << 28
+_WRITERS, _MOST_FAILURES, _FIRST_TOKEN = 4, 3, 1 << 28
 _LOOKS, _LOOK_EVERY_S = 400, 0.0002
 _TRIES, _PAUSE_S = 200, 0.3
 _SILENCE_S, _LONGEST_ABSENCE_S = 0.3, 12
@@ -55,10 +55,16 @@ class SingleCrash:
         await asyncio.gather(self._return(), *map(self._go_on, self._writers))
 
     async def check(self) -> None:
-        """Complain unless each name has what its writer has last committed or read."""
+        """Complain unless each name has what its writer has last committed or read.
+
+        Failed commits that fill all kept versions cannot be taken back, and so may follow a read.
+        """
+        has_few_versions = self._cluster.site.config.conversations.versions <= _MOST_FAILURES + 1
         for writer in self._writers:
             expected = writer.tokens
             await self._patiently(self._read, writer, self._cluster.machines)
+            if has_few_versions and not writer.has_committed:
+                del writer.tokens[len(expected) :]
             if writer.tokens != expected and (expected or writer.has_committed):
                 claim = "an acknowledged commit" if writer.has_committed else "a version"
                 detail = f"{writer.chat.name} has {writer.tokens} instead of {expected}"
@@ -71,7 +77,7 @@ class SingleCrash:
         for machine in self._others:
             machine.disk.is_full = True
         for writer in self._writers:
-            for _ in range(self._rng.choice((0, 0, 1, 3))):
+            for _ in range(self._rng.choice((0, 0, 1, _MOST_FAILURES))):
                 with suppress(KvlaneError):
                     await self._append(self._dying.agent, writer)
         for machine in self._others:
