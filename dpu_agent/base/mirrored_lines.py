@@ -7,6 +7,7 @@ leaves out those that are not sound.
 from __future__ import annotations
 
 import json
+import logging
 import os
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
@@ -18,60 +19,75 @@ from typing import Any
 from dpu_agent.base.durable_files import write_durably
 from dpu_agent.base.mirrored_file import MAX_FILE_BYTES, Mirrors
 
+_log = logging.getLogger(__name__)
+
 
 class MirroredLines(Mirrors):
-    """Any thread may call. Nothing is written before ``clear``."""
+    """Any thread may call. Nothing is written before ``replace``."""
 
     def __init__(self, name: str, folders: Iterable[str]) -> None:
         super().__init__(name, folders)
+        self._head = f"kvlane {Path(name).stem} 1\n".encode()
         self._content: bytearray | None = None
+        self.saves = 0
+        """Counts the writes after which some mirror had all lines."""
 
-    def read(self, paths: Sequence[Path]) -> Iterator[Any]:
+    def values_in(self, paths: Sequence[Path]) -> Iterator[Any]:
         """Yield the sound lines of these mirrors."""
         for path in paths:
-            for line in (_bytes_of(path) or b"").splitlines():
-                if line == _line_of(text := line.partition(b" ")[2]):
-                    yield json.loads(text)
+            lines = _bytes_of(path)[len(self._head) :].split(b"\n")
+            texts = [text for line in lines if line == _line_of(text := line.partition(b" ")[2])]
+            if len(texts) < len(lines) - 1:
+                _log.warning("%s is damaged, so it may lack lines; check the disk", path)
+            yield from map(json.loads, texts)
 
-    def clear(self) -> None:
-        """Replace all mirrors by empty ones."""
+    def replace(self, values: Iterable[object]) -> None:
+        """Take other lines, which the mirrors get at the next ``scrub`` or ``append``."""
         with self._lock:
-            self._content = bytearray()
-            for path in self.paths:
-                self._write_mirror(path)
+            self._content = bytearray(self._head + b"".join(map(_encoded, values)))
 
-    def append(self, value: object) -> None:
-        """Add a line durably. A mirror that is behind gets all lines."""
-        line = _line_of(json.dumps(value).encode()) + b"\n"
+    def append(self, value: object) -> int:
+        """Add a line durably. Return a number that ``saves`` exceeds once a mirror has the line."""
+        line = _encoded(value)
         with self._lock:
             assert self._content is not None
             self._content += line
+            former = self.saves
             for path in self.paths:
-                if path in self._failed or not self._try(partial(_append, line), path):
-                    self._write_mirror(path)
+                if path not in self._failed:
+                    self.saves += self._try(partial(self._add, line), path)
+            return former
+
+    def _add(self, line: bytes, path: Path) -> None:
+        assert self._content is not None
+        with suppress(FileNotFoundError), path.open("r+b") as file:
+            if file.seek(0, os.SEEK_END) == len(self._content) - len(line):
+                file.write(line)
+                file.flush()
+                os.fdatasync(file.fileno())
+                return
+        write_durably(path, bytes(self._content))
 
     def _differs(self, path: Path) -> bool:
-        return self._content is not None and _bytes_of(path) != bytes(self._content)
+        return self._content is not None and _bytes_of(path) != self._content
 
     def _write_mirror(self, path: Path) -> bool:
         if self._content is None:
             return True
-        return self._try(partial(write_durably, content=bytes(self._content)), path)
+        is_written = self._try(partial(write_durably, content=bytes(self._content)), path)
+        self.saves += is_written
+        return is_written
+
+
+def _encoded(value: object) -> bytes:
+    return _line_of(json.dumps(value).encode()) + b"\n"
 
 
 def _line_of(text: bytes) -> bytes:
     return b"%08x %s" % (zlib.crc32(text), text)
 
 
-def _bytes_of(path: Path) -> bytes | None:
+def _bytes_of(path: Path) -> bytes:
     with suppress(OSError), path.open("rb") as file:
         return file.read(min(path.stat().st_size, MAX_FILE_BYTES))
-    return None
-
-
-def _append(line: bytes, path: Path) -> None:
-    with path.open("r+b") as file:
-        file.seek(0, os.SEEK_END)
-        file.write(line)
-        file.flush()
-        os.fsync(file.fileno())
+    return b""

@@ -48,7 +48,7 @@ class NeededKeys:
         self._namespaces: dict[bytes, str] = {}
         self._has_log = False
         logs = [each for each in self.log.paths if lists and each.with_name(_FORMAT.name) in used]
-        for ids in *lists, *map(_parse, self.log.read(logs)):
+        for ids in *lists, *map(_parse, self.log.values_in(logs)):
             self._remember(ids)
         self._refused: dict[str, KeyDirectory] = {}
 
@@ -165,7 +165,8 @@ class NeededKeys:
     def _write_list(self) -> None:
         """The former log stays until some list has its keys."""
         if self.file.write(_document_of(self._ids)) or not self.file.paths:
-            self.log.clear()
+            self.log.replace(())
+            self.log.scrub()
             self._has_log = True
 
 

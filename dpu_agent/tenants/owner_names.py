@@ -12,30 +12,22 @@ Invariants:
 from __future__ import annotations
 
 import json
-import logging
-import os
 import re
-import zlib
+import threading
 from collections.abc import Container, Iterable
-from contextlib import suppress
-from functools import partial
 from hashlib import blake2b
 from pathlib import Path
 from typing import NamedTuple
 
-from dpu_agent.base.durable_files import write_durably
-from dpu_agent.base.mirrored_file import MAX_FILE_BYTES, Mirrors
+from dpu_agent.base.mirrored_lines import MirroredLines
 from dpu_agent.data.fairness.terms import tenant_digest
 from kvlane.control.v1 import control_pb2
 from kvlane.limits import MAX_OWNER_NAMES
 from kvlane.namespace import Namespace
 
 FILE_NAME = "owners.log"
-_HEAD = b"kvlane owners 1\n"
 _HASH_BITS, _NAMESPACE_TAG = 48, 0x4E53
 _DIGEST = re.compile(r" [0-9a-f]{8}\b")
-
-_log = logging.getLogger(__name__)
 
 
 def tenant_id(name: str) -> int:
@@ -54,7 +46,7 @@ def has_tag(owner_id: int) -> bool:
 
 
 class OwnerName(NamedTuple):
-    """What an id stands for."""
+    """An id with the name that it stands for."""
 
     id: int
     name: str = ""
@@ -100,7 +92,7 @@ def engine_of(namespace: Namespace) -> str:
     return blake2b(text.encode(), digest_size=8).hexdigest()
 
 
-class OwnerNames(Mirrors):
+class OwnerNames(MirroredLines):
     """The names that an agent knows, and the file with those that its SSD files need.
 
     The file has a line for each name, so a new one costs one append. Any thread may call.
@@ -110,9 +102,9 @@ class OwnerNames(Mirrors):
         super().__init__(FILE_NAME, ())
         self._known: dict[int, OwnerName] = {}
         self._kept: dict[int, OwnerName] = {}
-        self._unsaved: set[int] = set()
-        """The kept names that no mirror has taken yet."""
-        self._content = bytearray(_HEAD)
+        self._saves_before: dict[int, int] = {}
+        """The result of ``append`` for each name that this run has added."""
+        self._keeping = threading.Lock()
         self.is_full = False
         """Whether a name has found no room in the file."""
 
@@ -144,37 +136,25 @@ class OwnerNames(Mirrors):
         if self._kept.get(owner_id) != name:
             if name.name and "/" not in name.name and not name.is_namespace:
                 return True
-            with self._lock:
-                self._add(name)
-        return owner_id in self._kept and owner_id not in self._unsaved
+            with self._keeping:
+                self._keep_new(name)
+        return owner_id in self._kept and self.saves > self._saves_before.get(owner_id, -1)
 
-    def _add(self, name: OwnerName) -> None:
-        if name.id not in self._kept:
-            if len(self._kept) >= MAX_OWNER_NAMES:
-                self.is_full = True
-                return
-            self._unsaved.add(name.id)
+    def _keep_new(self, name: OwnerName) -> None:
+        if name.id in self._kept:  # its engine has become known
+            self.append(name)
+        elif len(self._kept) < MAX_OWNER_NAMES:
+            self._saves_before[name.id] = self.append(name)
+        else:
+            self.is_full = True
+            return
         self._kept[name.id] = name
-        self._content += (line := _line_of(name))
-        for path in self.paths:
-            if path not in self._failed and self._try(partial(self._append, line), path):
-                self._unsaved.clear()
-
-    def _append(self, line: bytes, path: Path) -> None:
-        with suppress(FileNotFoundError), path.open("r+b") as file:
-            if file.seek(0, os.SEEK_END) == len(self._content) - len(line):
-                file.write(line)
-                file.flush()
-                os.fdatasync(file.fileno())
-                return
-        write_durably(path, bytes(self._content))
 
     def read(self, folders: Iterable[str]) -> None:
         """Take the sound lines of all mirrors. This writes nothing."""
-        with self._lock:
+        with self._keeping:
             self.paths = [Path(folder, FILE_NAME) for folder in folders if folder]
-            names = [name for path in self.paths for name in _names_in(path)]
-            self.learn(names)
+            self.learn(names := [OwnerName(*each) for each in self.values_in(self.paths)])
             self._set_kept([*self._kept, *(each.id for each in names)])
 
     @property
@@ -184,46 +164,9 @@ class OwnerNames(Mirrors):
 
     def retain(self, ids: Container[int]) -> None:
         """Drop all other names from the file, at the next ``scrub``."""
-        with self._lock:
+        with self._keeping:
             self._set_kept([each for each in self._kept if each in ids])
 
     def _set_kept(self, ids: Iterable[int]) -> None:
         self._kept = {each: self._known[each] for each in ids}
-        self._content = bytearray(_HEAD + b"".join(map(_line_of, self._kept.values())))
-
-    def _differs(self, path: Path) -> bool:
-        try:
-            return _bytes_of(path) != self._content
-        except OSError:
-            return True
-
-    def _write_mirror(self, path: Path) -> bool:
-        if is_written := self._try(partial(write_durably, content=bytes(self._content)), path):
-            self._unsaved.clear()
-        return is_written
-
-
-def _line_of(name: OwnerName) -> bytes:
-    text = json.dumps(name).encode()
-    return b"%08x %b\n" % (zlib.crc32(text), text)
-
-
-def _bytes_of(path: Path) -> bytes:
-    with path.open("rb") as file:
-        return file.read(min(path.stat().st_size, MAX_FILE_BYTES))
-
-
-def _names_in(path: Path) -> list[OwnerName]:
-    """The last line lacks its end after a crash, before any block had its id."""
-    try:
-        lines = _bytes_of(path)[len(_HEAD) :].split(b"\n")
-    except FileNotFoundError:
-        return []
-    except OSError as error:
-        _log.warning("%s is unreadable (%s); check the disk", path, error.strerror)
-        return []
-    parts = [line.partition(b" ") for line in lines]
-    sound = [text for crc, _, text in parts if crc == b"%08x" % zlib.crc32(text)]
-    if len(sound) < len(lines) - 1:
-        _log.warning("%s is damaged, so it may lack names; check the disk", path)
-    return [OwnerName(*json.loads(text)) for text in sound]
+        self.replace(self._kept.values())
