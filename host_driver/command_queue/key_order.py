@@ -7,7 +7,7 @@ ends without a response has closed its queue pair, and the agent then cancels wh
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Iterable
 from functools import partial
 from typing import Any
@@ -25,12 +25,15 @@ _joined: WeakValueDictionary[int, KeyOrder] = WeakValueDictionary()
 
 class KeyOrder:
     """One queue's operations that wait for earlier ones. The queue's lock guards all changes but
-    those of ``expect``; other queues only read. Without a DELETE, no call's keys are looked at."""
+    those of ``expect`` and ``inbox``; other queues only read. Without a DELETE, no call's keys
+    are looked at."""
 
     def __init__(self, submitted: dict[Operation[Any], None]) -> None:
         """``submitted`` has the queue's operations that have not ended."""
         self._submitted = submitted
         self._expected: set[Operation[Any]] = set()
+        self.inbox: deque[Operation[Any]] = deque()
+        """The operations that the driving thread has yet to submit."""
         self._scope: bytes | None = None
         self.deletes: _ByKey = {}
         self._stores: _ByKey = {}
@@ -63,7 +66,8 @@ class KeyOrder:
         for reference in _joined.valuerefs():
             other = reference()
             if other is not None and other is not self and other._scope == self._scope:
-                found += (*other._expected.copy(), *other._submitted.copy())
+                # An operation passes these in this order, so none slips through.
+                found += (*other._expected.copy(), *other.inbox.copy(), *other._submitted.copy())
         return _stores_among(found)
 
     def holds(self, operation: Operation[Any]) -> bool:

@@ -10,7 +10,6 @@ import contextlib
 import logging
 import os
 import threading
-from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
 from queue import Empty, SimpleQueue
@@ -82,7 +81,7 @@ class Poller:
         self._queue = queue
         self._clock = clock
         self._make_locks()
-        self._inbox: deque[Operation[Any]] = deque()
+        self._inbox = queue.order.inbox
         self._turn_of: Operation[Any] | None = None
         """The operation whose caller has the turn; ``_turn_lock`` guards it."""
         self._turn_thread = 0

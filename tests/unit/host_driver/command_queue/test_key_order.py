@@ -141,6 +141,16 @@ def test_a_delete_waits_for_the_stores_of_other_sessions_with_its_agent(fails):
     assert rounds(second) == [[Opcode.DELETE]]
 
 
+def test_a_delete_waits_for_a_store_that_another_sessions_thread_has_not_taken():
+    first, second = joined_rigs(b"idle agent", b"idle agent")
+    first.queue.order.inbox.append(new_store(first, 1))
+    ask(second, DeleteOperation, 1)
+    assert rounds(second) == []
+    first.queue.submit(first.queue.order.inbox.pop())
+    assert rounds(first) == [[Opcode.STORE]]
+    assert rounds(second) == [[Opcode.DELETE]]
+
+
 def test_a_failed_queue_ends_the_waiting_calls_and_holds_up_no_other():
     first, second = joined_rigs(b"failing agent", b"failing agent")
     first.queue.order.expect(new_store(first, 1))
