@@ -57,12 +57,9 @@ class KeyOrder:
                 _list_until_ended(self._stores, store, set(key_names(store.keys)))
         _list_until_ended(self.deletes, delete, set(key_names(delete.keys)))
 
-    def unlisted_stores(self, deadline_ns: int) -> list[Operation[Any]]:
-        """Return the STOREs of other queues, and those expected before a call with this deadline.
-
-        Their threads cannot split a copy.
-        """
-        found = [each for each in self._expected.copy() if each.deadline_ns <= deadline_ns]
+    def unlisted_stores(self) -> list[Operation[Any]]:
+        """Return the expected STOREs, and those of other queues. No thread can split a copy."""
+        found = [*self._expected.copy()]
         for reference in _joined.valuerefs():
             other = reference()
             if other is not None and other is not self and other._scope == self._scope:
@@ -76,7 +73,8 @@ class KeyOrder:
         if operation.opcode is Opcode.DELETE:
             self.note_delete(operation)
             earlier = _listed_for(self._stores, names)
-            others = self.unlisted_stores(operation.deadline_ns)
+            # Later STOREs may wait for this DELETE, or for one that waits for it.
+            others = (each for each in self.unlisted_stores() if each.serial < operation.serial)
             earlier += (each for each in others if not names.isdisjoint(key_names(each.keys)))
         else:
             if operation.opcode is Opcode.STORE:

@@ -179,9 +179,7 @@ class CommandQueue:
 
         A signal's handler may raise at any step of this.
         """
-        if self._words[_DIRECT] or (
-            opcode == DELETE and self.order.unlisted_stores(job.deadline_ns)
-        ):
+        if self._words[_DIRECT] or (opcode == DELETE and self.order.unlisted_stores()):
             return Left.DECLINED
         self._direct, lock = job, self._direct_lock
         arguments = job.single_address, opcode, count, rows, regions

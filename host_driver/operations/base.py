@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import itertools
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -40,6 +41,7 @@ _REMEDIES = {
 }
 _ABORTED = int(KeyStatus.ABORTED)
 _OK = int(KeyStatus.OK)
+_serials = itertools.count()
 _logger = logging.getLogger(__name__)
 
 
@@ -82,6 +84,8 @@ class Operation[T]:
     def __init__(self, request: TimedKeys) -> None:
         self.keys = request.keys
         self.deadline_ns = request.deadline_ns
+        self.serial = next(_serials)
+        """Its place among all calls of the process."""
         self.error: KvlaneError | None = None
         self.ended = False
         self.regions: tuple[Region, ...] = ()

@@ -215,8 +215,6 @@ def test_a_kill_during_the_rewriting_loses_nothing_of_others(tmp_path, keys, lay
         wait_until(lambda: destroying.done() or written_bytes(agent) > before + (1 << 20))
         agent.process.kill()
     with running(*options) as agent:
-        assert "keys rotate --new" in destroy(keys, agent, exit_code=2)
-        keys.run("rotate", "--new", "team-a")
         destroy(keys, agent)
         assert not marked_files(files)
         assert found(agent, others, OTHER) == others

@@ -151,6 +151,17 @@ def test_a_delete_waits_for_a_store_that_another_sessions_thread_has_not_taken()
     assert rounds(second) == [[Opcode.DELETE]]
 
 
+def test_two_sessions_that_each_delete_and_store_a_key_do_not_wait_for_each_other():
+    rigs = joined_rigs(b"busy agent", b"busy agent")
+    for rig in rigs:
+        delete = DeleteOperation(TimedKeys(key_array(1), 2000 * MS))
+        rig.queue.order.inbox.extend([delete, new_store(rig, 1)])
+    for rig in rigs:
+        while rig.queue.order.inbox:
+            rig.queue.submit(rig.queue.order.inbox.popleft())
+    assert [rounds(rig) for rig in rigs] == 2 * [[[Opcode.DELETE], [Opcode.STORE]]]
+
+
 def test_a_failed_queue_ends_the_waiting_calls_and_holds_up_no_other():
     first, second = joined_rigs(b"failing agent", b"failing agent")
     first.queue.order.expect(new_store(first, 1))
