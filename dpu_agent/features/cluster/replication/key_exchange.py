@@ -61,6 +61,9 @@ class KeyExchange:
             edge.serve("data_keys", self._on_question)
             self._needed.missing.join(self._await_key)
 
+    def _assert_invariants(self) -> None:
+        assert len(self._refused_until_s) <= _MOST_REFUSED
+
     @property
     def has_directory(self) -> bool:
         """Whether the agent has keys."""
@@ -137,6 +140,7 @@ class KeyExchange:
             refused |= dict.fromkeys(self._unknown(wanted), self._edge.now_s() + _REFUSED_FOR_S)
             while len(refused) > _MOST_REFUSED:
                 del refused[next(iter(refused))]
+            self._assert_invariants()
         return self._unknown(ids)
 
     async def _ask_in_turn(self, groups: Iterable[Sequence[str]], ids: set[bytes]) -> None:
