@@ -10,9 +10,11 @@ import pytest
 from tests.support.repository import ROOT
 
 _DRAW = """
-from hypothesis import given, settings, strategies
+from hypothesis import core, given, settings, strategies
 
-@settings(derandomize=True, max_examples=200)
+core.global_force_seed = {seed}
+
+@settings(derandomize=not {seed}, database=None, max_examples=200)
 @given(strategies.integers())
 def draw(number):
     print(number)
@@ -21,16 +23,19 @@ draw()
 """
 
 
-def _examples(*modules: str) -> str:
-    command = [sys.executable, "-c", f"import {', '.join(modules)}\n{_DRAW}"]
+def _examples(seed: int | None, *modules: str) -> str:
+    """A ``seed`` stands for ``--hypothesis-seed``, and None for the default profile."""
+    command = [sys.executable, "-c", f"import {', '.join(modules)}\n{_DRAW.format(seed=seed)}"]
     return subprocess.check_output(command, cwd=ROOT, text=True)
 
 
 @pytest.mark.slow
-def test_an_import_does_not_change_the_examples() -> None:
-    assert _examples("tests.conftest") == _examples("tests.conftest", "kvlane.limits")
+@pytest.mark.parametrize("seed", [None, 7])
+def test_an_import_does_not_change_the_examples(seed: int | None) -> None:
+    assert _examples(seed, "tests.conftest") == _examples(seed, "tests.conftest", "kvlane.limits")
 
 
 @pytest.mark.slow
 def test_control_without_our_settings_it_does() -> None:
-    assert _examples("hypothesis") != _examples("hypothesis", "kvlane.limits")
+    """Without a seed, Hypothesis fixes its constants by itself."""
+    assert _examples(7, "hypothesis") != _examples(7, "hypothesis", "kvlane.limits")
