@@ -205,6 +205,7 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
         drops = {
             "nonfinite_blocks": request.nonfinite_blocks,
             "refused_without_plugin": request.refused_without_plugin,
+            "sessions_in_doubt": request.sessions_in_doubt,
         }
         async with errors_as_status(context):
             session_id = convert.parse_session_name(request.name)

@@ -314,10 +314,7 @@ class AgentLink:
         with self._reporting:
             drops, self._unreported = self._unreported, Counter()
         if (session := self._supervisor.switch.session) is not None:
-            try:
-                session.report_drops(drops)
-            except KvlaneError as error:
-                _logger.debug("kvlane: could not report dropped blocks: %s", error)
+            _report(session, drops)
 
     def rouse(self) -> None:
         """Wake a sleeping agent ahead of a call."""
@@ -339,13 +336,9 @@ class AgentLink:
     def _accept(self, session: Session) -> None:
         require_same_quantiser(self._asked.config.pipeline, session.pipeline)
         self.pipeline, self.address = session.pipeline, session.address
-        self.generations.hear(
-            session.generation,
-            session.clears,
-            time.monotonic(),
-            self._supervisor.heard_s if self._has_started else None,
-            is_unused=not (self.figures.connects or self.figures.skipped),
-        )
+        heard_s = self._supervisor.heard_s if self._has_started else None
+        if self.generations.hear(session.generation, session.clears, time.monotonic(), heard_s):
+            _report(session, {"sessions_in_doubt": 1})
         adopted_keys(HEARTBEAT_KEY, _UNCOUNTED)  # loads the kernel outside the engine's threads
         self.figures.connects += 1
         # Engines configure only their own loggers, so the driver's line would be lost.
@@ -418,6 +411,13 @@ class AgentLink:
         if KeyStatus.BAD_LENGTH in result.statuses.tobytes() and _TOO_LONG not in self._refusals:
             self._refusals.add(_TOO_LONG)
             _logger.warning("kvlane: %s", result)
+
+
+def _report(session: Session, counts: dict[str, int]) -> None:
+    try:
+        session.report_drops(counts)
+    except KvlaneError as error:
+        _logger.debug("kvlane: could not report %s: %s", counts, error)
 
 
 def _aborted(keys: KeyArray) -> NDArray[np.uint8]:

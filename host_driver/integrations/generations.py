@@ -6,7 +6,8 @@
 | began after the engine last heard from an agent | are doubtful: it may use them, but saves none |
 | else | stay as they are |
 
-Both of the first raise the generation, and a link sends no save of a former one.
+Both of the first raise the generation, and a link sends no save of a former one. The first agent
+causes no doubt: until then, the engine has neither loaded nor saved a block.
 """
 
 from __future__ import annotations
@@ -47,8 +48,6 @@ class Generations:
         self.present = Generation()
         self.was_cleared = False
         """Whether an agent has told of a clear, however long ago that was."""
-        self.is_unused = False
-        """Whether the engine had made no call at all when its last session opened."""
         self.withheld_saves = 0
         self._saved = 0
         self._empty_s = now_s
@@ -56,35 +55,35 @@ class Generations:
         self._starts = deque[int](maxlen=_REMEMBERED)
         self._told = deque[int](maxlen=_REMEMBERED)
 
-    def hear(
-        self, told: int, times: ClearTimes, now_s: float, heard_s: float | None, *, is_unused: bool
-    ) -> None:
-        """Judge a session whose generation is ``told``.
+    def hear(self, told: int, times: ClearTimes, now_s: float, heard_s: float | None) -> bool:
+        """Judge a session whose generation is ``told``, and return whether it causes doubt.
 
         An agent last answered at ``heard_s``, so no clear before then is missed. It is None while
         the engine can have no blocks.
         """
         is_met, is_news = times.start_ms in self._starts, told != 0 and told not in self._told
+        is_first = not self._starts
         if not is_met:
             self._starts.append(times.start_ms)
         if is_news:
             self._told.append(told)
         self.was_cleared |= is_news
-        self.is_unused = is_unused
         if heard_s is None:
-            return
+            return False
         # Only differences of the agent's times count, because its clock may differ from this one.
         cleared_s = now_s - (times.now_ms - times.cleared_ms) / 1000
         start_s = now_s - (times.now_ms - times.start_ms) / 1000
         if is_news and (is_met or cleared_s >= self._empty_s):
             number, self._empty_s = self._after(told), now_s
             self.present = Generation(number, number)
-        elif not is_met and times.start_ms and start_s > heard_s:
+        elif not (is_met or is_first) and times.start_ms and start_s > heard_s:
             self.present = Generation(self._after(times.start_ms), self.present.cleared)
             _logger.warning(
                 "kvlane: the agent's record of clears is new, so this engine keeps its blocks, but "
                 "saves none of them; give the agent a state.directory that outlasts its restarts"
             )
+            return True
+        return False
 
     def admits(self, number: int | None) -> bool:
         """Return whether a save of a generation may be sent. One without any always may."""
@@ -127,8 +126,7 @@ class WholeCache:
             if self._drop_s is None and withheld > self._withheld_saves:
                 self._drop_s = self._clock_s() + SystemRandom().uniform(0.5, 1) * MAX_DOUBT_S
             is_late = self._drop_s is not None and self._clock_s() >= self._drop_s
-            is_empty = all(link.is_unused for link in self._links)
-            if told.cleared > self._number or is_late or is_empty:
+            if told.cleared > self._number or is_late:
                 self._number, self._drop_s = max(self._number, told.number), None
         self._withheld_saves = withheld
         return self._number

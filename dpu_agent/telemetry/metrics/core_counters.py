@@ -92,6 +92,12 @@ CORE_COUNTERS = (
             is_trouble=True,
         ),
         Count(
+            "sessions_in_doubt",
+            "sessions of engines that do not store their older blocks, because this agent has "
+            "lost its record of clears",
+            is_trouble=True,
+        ),
+        Count(
             "nvme_evicted_protected",
             "blocks evicted from nvme because it had no time to copy them",
             metric="kvlane_evicted_protected_blocks",

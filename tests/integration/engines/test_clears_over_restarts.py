@@ -112,6 +112,7 @@ def test_a_damaged_record_leaves_an_engine_in_doubt(start, tmp_path):
     next(tmp_path.rglob("generations.json")).write_text("")
     with running(*options_for(tmp_path, "state")) as agent:
         assert engine.fate_at(agent) == DOUBTFUL
+        assert "sessions_in_doubt 2" in " ".join(kvlane("status", agent.control).stdout.split())
 
 
 def test_an_engine_with_tls_follows_a_clear_over_a_restart(start, tmp_path):
@@ -132,9 +133,10 @@ def test_a_late_first_agent_tells_only_of_clears_since_the_engines_start(start, 
     with running(*options_for(tmp_path, "state")) as agent:
         later = start(None)
         assert (earlier.fate_at(agent), later.fate_at(agent)) == (CLEARED, KEPT)
-    unknowing = start(None)
+    waiting = start(None)
     with running() as agent:
-        assert unknowing.fate_at(agent) == DOUBTFUL
+        assert waiting.fate_at(agent) == KEPT
+        assert "sessions_in_doubt" not in kvlane("status", agent.control).stdout
 
 
 @pytest.mark.parametrize("is_cleared", [False, True], ids=["no clear", "clear"])

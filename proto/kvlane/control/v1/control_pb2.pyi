@@ -317,16 +317,18 @@ class ReplaceFlowResponse(_message.Message):
     def __init__(self, endpoint: _Optional[_Union[QpEndpoint, _Mapping]] = ...) -> None: ...
 
 class ReportDropsRequest(_message.Message):
-    __slots__ = ("name", "nonfinite_blocks", "refused_without_plugin", "saved_tokens")
+    __slots__ = ("name", "nonfinite_blocks", "refused_without_plugin", "saved_tokens", "sessions_in_doubt")
     NAME_FIELD_NUMBER: _ClassVar[int]
     NONFINITE_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     REFUSED_WITHOUT_PLUGIN_FIELD_NUMBER: _ClassVar[int]
     SAVED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    SESSIONS_IN_DOUBT_FIELD_NUMBER: _ClassVar[int]
     name: str
     nonfinite_blocks: int
     refused_without_plugin: int
     saved_tokens: int
-    def __init__(self, name: _Optional[str] = ..., nonfinite_blocks: _Optional[int] = ..., refused_without_plugin: _Optional[int] = ..., saved_tokens: _Optional[int] = ...) -> None: ...
+    sessions_in_doubt: int
+    def __init__(self, name: _Optional[str] = ..., nonfinite_blocks: _Optional[int] = ..., refused_without_plugin: _Optional[int] = ..., saved_tokens: _Optional[int] = ..., sessions_in_doubt: _Optional[int] = ...) -> None: ...
 
 class ReportDropsResponse(_message.Message):
     __slots__ = ()

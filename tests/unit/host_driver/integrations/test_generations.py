@@ -10,7 +10,7 @@ AGENT_MS = 1_700_000_000_000
 """The agent's time when the engine starts."""
 
 
-def hear(link, *, start_s, cleared_s=None, heard_s=50, skew_s=0, is_unused=False):
+def hear(link, *, start_s, cleared_s=None, heard_s=50, skew_s=0):
     """Open a session at 100 s. The times count from the engine's start."""
 
     def ms(time_s):
@@ -18,7 +18,13 @@ def hear(link, *, start_s, cleared_s=None, heard_s=50, skew_s=0, is_unused=False
 
     told = 0 if cleared_s is None else ms(cleared_s)
     times = ClearTimes(start_ms=ms(start_s), cleared_ms=told, now_ms=ms(100))
-    link.hear(told, times, 100, heard_s, is_unused=is_unused)
+    link.hear(told, times, 100, heard_s)
+
+
+def served_link():
+    link = Generations(0)
+    hear(link, start_s=-30, heard_s=None)
+    return link
 
 
 @pytest.mark.parametrize("skew_s", [-86_400, 0, 86_400])
@@ -34,7 +40,7 @@ def hear(link, *, start_s, cleared_s=None, heard_s=50, skew_s=0, is_unused=False
     ],
 )
 def test_only_a_clear_since_the_start_costs_blocks(start_s, cleared_s, may_save, must_drop, skew_s):
-    link = Generations(0)
+    link = served_link()
     hear(link, start_s=start_s, cleared_s=cleared_s, skew_s=skew_s)
     assert (link.admits(0), bool(link.present.cleared)) == (may_save, must_drop)
     present = link.present
@@ -57,7 +63,7 @@ def test_the_first_session_of_a_starting_engine_changes_nothing():
 
 
 def test_a_whole_cache_is_dropped_in_doubt_only_after_it_has_cost_saves():
-    link, now_s = Generations(0), [0.0]
+    link, now_s = served_link(), [0.0]
     cache = WholeCache([link], lambda: now_s[0])
     hear(link, start_s=60)
     for _ in range(2):
@@ -69,9 +75,9 @@ def test_a_whole_cache_is_dropped_in_doubt_only_after_it_has_cost_saves():
     assert link.admits(cache.generation())
 
 
-@pytest.mark.parametrize("news", [{"cleared_s": 70}, {"is_unused": True}], ids=["clear", "empty"])
-def test_a_whole_cache_is_dropped_at_once_if_it_is_cleared_or_empty(news):
+@pytest.mark.parametrize("cleared_s", [None, 70])
+def test_a_late_first_agent_costs_a_whole_cache_only_after_a_clear(cleared_s):
     link = Generations(0)
     cache = WholeCache([link])
-    hear(link, start_s=60, **news)
-    assert cache.generation() == link.present.number > 0
+    hear(link, start_s=60, cleared_s=cleared_s)
+    assert link.admits(0) == (cache.generation() == 0) == (cleared_s is None)
