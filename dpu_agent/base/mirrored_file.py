@@ -134,27 +134,9 @@ class MirroredFile[T](Mirrors):
         """The content that each mirror should have."""
 
     def read(self, paths: Sequence[Path] | None = None) -> list[T]:
-        """Return the sound mirrors among ``paths``, by default among all.
-
-        Raise ``StorageFormatError``, which has no remedy, if mirrors exist and none is sound, or
-        if one is of a newer release.
-        """
-        sound, faults = [], []
-        for path in self.paths if paths is None else paths:
-            try:
-                document = self._checked(path)
-                sound.append(self._parse(document))
-            except FileNotFoundError:
-                continue
-            except OSError as error:
-                faults.append(f"{path} is unreadable ({error.strerror})")
-            except _MALFORMED:
-                faults.append(f"{path} is damaged")
-        if faults and not sound:
-            raise StorageFormatError(faults[0])
-        for fault in faults:
-            _log.warning("%s, so its mirrors are used; check the disk", fault)
-        return sound
+        """Do as ``read_sound``, by default with all mirrors. One of a newer release raises too."""
+        chosen = self.paths if paths is None else paths
+        return read_sound(chosen, lambda path: self._parse(self._checked(path)))
 
     def write(self, content: Mapping[str, object]) -> bool:
         """Replace all mirrors, and return whether some mirror has the content durably."""
@@ -171,7 +153,7 @@ class MirroredFile[T](Mirrors):
                 self._write_mirror(path)
 
     def _checked(self, path: Path) -> dict[str, Any]:
-        document: dict[str, Any] = json.loads(_head_of(path))
+        document: dict[str, Any] = json.loads(head_of(path))
         checksum, version = document.pop("sha256", None), document["format"]
         if checksum is None and version in range(1, self._form.first_with_checksum):
             return document
@@ -182,10 +164,7 @@ class MirroredFile[T](Mirrors):
         return document
 
     def _differs(self, path: Path) -> bool:
-        try:
-            return self._text is not None and _head_of(path) != self._text.encode()
-        except OSError:
-            return self._text is not None
+        return self._text is not None and not has_content(path, self._text.encode())
 
     def _write_mirror(self, path: Path) -> bool:
         if (text := self._text) is None:
@@ -213,7 +192,38 @@ class MirroredFiles:
         return {"mirror_missing": failures[0]} if failures else {}
 
 
-def _head_of(path: Path) -> bytes:
+def read_sound[T](paths: Iterable[Path], read: Callable[[Path], T]) -> list[T]:
+    """Return the contents of the sound mirrors, and warn of the others that exist.
+
+    Raise ``StorageFormatError``, which has no remedy, if mirrors exist and none is sound.
+    """
+    sound, faults = [], []
+    for path in paths:
+        try:
+            sound.append(read(path))
+        except FileNotFoundError:
+            continue
+        except OSError as error:
+            faults.append(f"{path} is unreadable ({error.strerror})")
+        except _MALFORMED:
+            faults.append(f"{path} is damaged")
+    if faults and not sound:
+        raise StorageFormatError(faults[0])
+    for fault in faults:
+        _log.warning("%s, so its mirrors are used; check the disk", fault)
+    return sound
+
+
+def has_content(path: Path, content: bytes | bytearray) -> bool:
+    """Return whether a mirror can be read, and has these bytes."""
+    try:
+        return head_of(path) == content
+    except OSError:
+        return False
+
+
+def head_of(path: Path) -> bytes:
+    """Read a mirror, up to the limit."""
     with path.open("rb") as file:
         return file.read(min(path.stat().st_size, MAX_FILE_BYTES))
 

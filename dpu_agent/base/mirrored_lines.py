@@ -10,14 +10,15 @@ import json
 import logging
 import os
 import zlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from dpu_agent.base.durable_files import write_durably
-from dpu_agent.base.mirrored_file import MAX_FILE_BYTES, Mirrors
+from dpu_agent.base.mirrored_file import Mirrors, has_content, head_of, read_sound
+from kvlane.errors import StorageError, StorageFormatError
 
 _log = logging.getLogger(__name__)
 
@@ -32,14 +33,22 @@ class MirroredLines(Mirrors):
         self.saves = 0
         """Counts the writes after which some mirror had all lines."""
 
-    def values_in(self, paths: Sequence[Path]) -> Iterator[Any]:
-        """Yield the sound lines of these mirrors."""
-        for path in paths:
-            lines = _bytes_of(path)[len(self._head) :].split(b"\n")
-            texts = [text for line in lines if line == _line_of(text := line.partition(b" ")[2])]
-            if len(texts) < len(lines) - 1:
-                _log.warning("%s is damaged, so it may lack lines; check the disk", path)
-            yield from map(json.loads, texts)
+    def values_in(self, paths: Sequence[Path]) -> list[Any]:
+        """Return the sound lines of these mirrors; raise if some exist and none can be read."""
+        try:
+            return [value for values in read_sound(paths, self._values_of) for value in values]
+        except StorageFormatError as error:
+            raise StorageError(
+                f"{error}, and has no readable mirror; check its owner and the disk, or give its "
+                f"content up by removing it from all directories"
+            ) from None
+
+    def _values_of(self, path: Path) -> list[Any]:
+        lines = head_of(path)[len(self._head) :].split(b"\n")
+        texts = [text for line in lines if line == _line_of(text := line.partition(b" ")[2])]
+        if len(texts) < len(lines) - 1:
+            _log.warning("%s is damaged, so it may lack lines; check the disk", path)
+        return [*map(json.loads, texts)]
 
     def replace(self, values: Iterable[object]) -> None:
         """Take other lines, which the mirrors get at the next ``scrub`` or ``append``."""
@@ -69,7 +78,7 @@ class MirroredLines(Mirrors):
         write_durably(path, bytes(self._content))
 
     def _differs(self, path: Path) -> bool:
-        return self._content is not None and _bytes_of(path) != self._content
+        return self._content is not None and not has_content(path, self._content)
 
     def _write_mirror(self, path: Path) -> bool:
         if self._content is None:
@@ -85,9 +94,3 @@ def _encoded(value: object) -> bytes:
 
 def _line_of(text: bytes) -> bytes:
     return b"%08x %s" % (zlib.crc32(text), text)
-
-
-def _bytes_of(path: Path) -> bytes:
-    with suppress(OSError), path.open("rb") as file:
-        return file.read(min(path.stat().st_size, MAX_FILE_BYTES))
-    return b""

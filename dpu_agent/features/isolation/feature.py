@@ -10,14 +10,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
 
 from dpu_agent.base.tenant_names import names_of
-from dpu_agent.core.feature import AgentParts, Feature
+from dpu_agent.config import AgentConfig
+from dpu_agent.core.feature import AgentParts, Check, Feature
 from dpu_agent.data.fairness.key_rules import KeyRules
 from dpu_agent.features.isolation.hidden_blocks import (
     Choice,
@@ -29,7 +30,7 @@ from dpu_agent.features.isolation.hidden_blocks import (
 )
 from dpu_agent.segments.entry_list import Life
 from dpu_agent.tenants.isolation import IsolationRecord
-from dpu_agent.tenants.owner_names import FILE_NAME, OwnerName, has_tag, tenant_id
+from dpu_agent.tenants.owner_names import FILE_NAME, OwnerName, OwnerNames, has_tag, tenant_id
 from dpu_agent.tiers.ssd.nvme import readable_directories
 from kvlane.errors import ConfigError, DrainingError, StorageError
 from kvlane.limits import MAX_OWNER_NAMES
@@ -55,6 +56,10 @@ class Peers:
 
 class Isolation(Feature):
     """Owns the agent's ``KeyRules``, and refuses a start that would hide promised blocks."""
+
+    @staticmethod
+    def checks(config: AgentConfig) -> Iterator[Check]:
+        yield "owners", lambda: OwnerNames().read(readable_directories(config.nvme).split(":"))
 
     def __init__(self, parts: AgentParts) -> None:
         super().__init__(parts)

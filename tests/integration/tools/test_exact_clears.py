@@ -14,12 +14,13 @@ from host_driver import Namespace
 from host_driver.cluster import ClusterClient
 from kvlane.limits import MAX_OWNER_NAMES
 from tests.support.agent.replays import kvlane
-from tests.support.backup.backups import keys_of, run, running, target_in
+from tests.support.backup.backups import keys_of, refusal_of, run, running, target_in
 from tests.support.cluster import clusters
 from tests.support.conversations.chats import stats
 from tests.support.storage import tenant_files
 from tests.support.storage.quota_files import Access, files_at
 from tests.support.storage.tenant_files import CACHE, KEPT, NAMESPACES
+from tests.support.storage.unreadable_files import make_unreadable
 from tests.support.waiting import wait_until
 
 NAMES = "shop/eu/old", "shop/eu/new", "shop/eu", "shop/europe", "shop"
@@ -69,6 +70,15 @@ def test_a_clear_is_exact_after_a_restart(tmp_path, before, after, has_policy):
         stop(agent)
     with running(*options, f"--set=tenants.shop/eu={after}") as agent:
         require_exact_clears(agent, access)
+
+
+@slow
+def test_a_start_with_unreadable_names_is_refused_and_replaces_nothing(tmp_path):
+    with running(*files_at(tmp_path)) as agent:
+        fill(agent)
+    make_unreadable(path := tmp_path / FILE_NAME)
+    assert f"{path} is unreadable" in refusal_of(*files_at(tmp_path))
+    assert path.is_symlink()
 
 
 @slow

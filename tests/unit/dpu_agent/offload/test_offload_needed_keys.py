@@ -15,6 +15,7 @@ from dpu_agent.offload.pipelines import Pipeline, Pipelines
 from kvlane.errors import CodecError, ConfigError, StorageError
 from kvlane.namespace import Namespace
 from tests.support.offload.pipelines import AES, BLOCK, KeyPlace, decoded, encoded
+from tests.support.storage.unreadable_files import make_unreadable
 
 
 class Files(KeyPlace):
@@ -167,6 +168,22 @@ def test_a_harmed_log_is_read_from_its_mirror_and_repaired(files: Files, harm: s
     assert NeededKeys(files.directories).ids == files.running.needed_keys.ids
     assert [files.running.needed_keys.log.scrub() for _ in range(2)] == [1, 0]
     assert log.read_bytes() == sound
+
+
+def test_an_unreadable_log_needs_a_mirror_or_the_start_changes_nothing(
+    files: Files, caplog: pytest.LogCaptureFixture
+) -> None:
+    first, second = (each / "needed-keys.log" for each in files.nvme)
+    make_unreadable(first)
+    assert NeededKeys(files.directories).ids == files.running.needed_keys.ids
+    assert f"{first} is unreadable" in caplog.text
+    listed = (path := first.with_suffix(".json")).read_bytes()
+    for harm in make_unreadable, Path.unlink:
+        harm(second)
+        with pytest.raises(StorageError, match=r"needed-keys\.log is unreadable .*; check its"):
+            files.agent()
+        assert first.is_symlink()
+        assert path.read_bytes() == listed
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"format": 2}', '{"format": 1, "keys": {"a": [1]}}'])
