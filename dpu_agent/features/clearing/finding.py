@@ -46,9 +46,9 @@ def blocks_in(parts: AgentParts, scope: Scope, more: Iterable[OwnerName] = ()) -
 
 
 def count_doubtful(parts: AgentParts, whose: TenantBlocks, advance: Advance) -> Doubt:
-    """Walk all tiers."""
+    """Walk all tiers, unless their owners leave no doubt."""
     blocks, count, persistent, ids = parts.blocks, 0, 0, set[int]()
-    for piece in () if whose.is_everything else pieces(blocks.stores):
+    for piece in pieces(blocks.stores) if any(map(whose.may_doubt, blocks.stores)) else ():
         advance(0, 0)
         if len((doubtful := piece.only(whose.are_doubtful(piece))).keys):
             doubtful = doubtful.only(~blocks.are_needed(doubtful.keys))

@@ -15,8 +15,9 @@ from numpy.typing import NDArray
 
 from dpu_agent.base.tenant_names import names_of
 from dpu_agent.cache.cursor import Piece
+from dpu_agent.cache.store import BlockStore
 from dpu_agent.tenants.owner_names import OwnerName
-from dpu_agent.tenants.sources import Sources
+from dpu_agent.tenants.sources import Sources, shareless_owner
 from dpu_agent.tiers.lower_tier import Mask
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.customers import NO_CUSTOMER
@@ -96,6 +97,16 @@ class TenantBlocks:
     def are_doubtful(self, piece: Piece) -> Mask:
         """Return which blocks may count, or may be another's."""
         return self._of_owners(piece.owners, _Verdict.DOUBTFUL)
+
+    def may_doubt(self, store: BlockStore) -> bool:
+        """Return False if no slot that a store has ever used has a doubtful owner."""
+        if self.is_everything or self.customer:
+            return False
+        if not len(sources := store.arrays.sources):
+            return True
+        used = np.unique(sources[: len(store.used_table)]).tolist()
+        owners = np.array([*map(shareless_owner, used)], np.int64)
+        return bool(self._of_owners(owners, _Verdict.DOUBTFUL).any())
 
     def surely_has(self, entries: Any) -> Mask:
         """Return which entries of files or backups surely count."""

@@ -3,6 +3,7 @@
 import errno
 import os
 
+import numpy as np
 import pytest
 
 from dpu_agent.features.clearing.tenant_blocks import TenantBlocks
@@ -11,6 +12,7 @@ from dpu_agent.tenants.owner_names import FILE_NAME, OwnerName, namespace_id, te
 from dpu_agent.tenants.sources import Sources, source_of
 from kvlane.control.v1 import control_pb2
 from kvlane.namespace import Namespace
+from tests.support.storage.plain_stores import make_store
 
 
 @pytest.fixture
@@ -151,3 +153,13 @@ def test_only_a_namespace_leaves_no_doubt(owner, tenant, namespace):
     scopes = TenantBlocks("shop/eu", sources), TenantBlocks("", sources, (), ["shop/eu"])
     counts = [int(each.may_have(entries)[0]) + int(each.surely_has(entries)[0]) for each in scopes]
     assert [("other", "doubtful", "own")[each] for each in counts] == [tenant, namespace]
+
+
+@pytest.mark.parametrize("old", [OwnerName.of_tenant("shop"), OwnerName(0)])
+def test_only_a_store_with_a_doubtful_owner_needs_a_walk(old):
+    sources, store = Sources(), make_store()
+    whose, keys = TenantBlocks("shop/eu", sources), np.eye(2, 32, dtype=np.uint8)
+    owners = sources.owner_of_name("shop/us"), sources.owner_of_told(old)
+    for row, needs_walk in enumerate([False, True]):
+        store.reserve(keys[row : row + 1], np.array([128]), owners[row])
+        assert whose.may_doubt(store) == needs_walk
