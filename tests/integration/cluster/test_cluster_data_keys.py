@@ -136,6 +136,18 @@ def test_a_node_that_cannot_decrypt_misses_says_so_and_stores_again(tmp_path, ha
 
 
 @pytest.mark.slow
+def test_a_healthy_node_names_the_node_with_another_master_key(tmp_path):
+    with cluster_of(0) as cluster:
+        healthy, odd = cluster.add_together(Node(tmp_path / name).options for name in "ab")
+        with host_of(odd, namespace=SHOP) as dpu:
+            assert dpu.store(keys_for(1), BLOCKS).ok.all()
+        wait_until(lambda: "keys_missing" in stats(healthy).conditions)
+        cause = stats(healthy).conditions["keys_missing"]
+        assert f"node {odd.address} are refused: its master key differs" in cause
+        assert str(tmp_path) not in cause
+
+
+@pytest.mark.slow
 def test_a_store_replaces_the_refused_replica_of_a_node_with_another_master_key(tmp_path):
     with cluster_of(0, *TWO_COPIES) as cluster:
         agents = cluster.add_together(Node(tmp_path / name).options for name in "ab")

@@ -218,8 +218,10 @@ def _merge_into(directory: KeyDirectory, files: Sequence[KeyFile]) -> tuple[bool
         keys = TenantKeys(file.tenant, wrapped, list(file.destroyed))
         try:
             if {*map(len, keys.ids)} - {KEY_ID_BYTES} or not all(wrapped.values()):
-                raise ConfigError("a key file is malformed; check the releases of both nodes")
+                raise StorageError("a key file is malformed; check the releases of both nodes")
             directory.adopt(keys)
-        except (ConfigError, StorageError) as error:
+        except ConfigError:  # its text would blame this node's file
+            refusal = "its master key differs from this node's"
+        except StorageError as error:
             refusal = error.cause
     return directory.files.index.digests != former, refusal
