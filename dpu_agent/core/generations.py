@@ -5,6 +5,9 @@ sessions, admits none until its blocks are gone, and then tells each new one a h
 
 Two records merge into one that has the clears of both, so files and nodes may tell theirs in any
 order. A generation is the time of its clear, and a record has every clear since its start.
+
+Generations may cover more than was cleared. So the record also has each **removal**, which tells
+exactly what a clear took, and when it ended.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import reduce
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
@@ -32,7 +36,7 @@ from kvlane.control.v1.control_pb2 import ClearTimes
 from kvlane.errors import DrainingError, StorageFormatError
 from kvlane.limits import MAX_CLEARED_NAMES
 
-_FORMAT = FileFormat("generations.json", version=1, first_with_checksum=1)
+_FORMAT = FileFormat("generations.json", version=2, first_with_checksum=1)
 ALL = ""
 """The name that covers every namespace."""
 _LOOK_EVERY_S = 0.02
@@ -81,6 +85,8 @@ class Record(NamedTuple):
 
     start_ms: int
     by_name: Mapping[str, int]
+    removals: Mapping[str, int] = MappingProxyType({})
+    """The Unix milliseconds at which each of the newest removals last ended, by its text."""
 
     @property
     def highest(self) -> int:
@@ -89,13 +95,18 @@ class Record(NamedTuple):
 
     def merged(self, other: Record) -> Record:
         """Return the record that has the clears of both."""
-        ours, theirs = self.by_name, other.by_name
-        both = {name: max(ours.get(name, 0), theirs.get(name, 0)) for name in (*ours, *theirs)}
+        both = _highest_of(self.by_name, other.by_name)
         of_all = both.get(ALL, 0)
         by_name = {name: each for name, each in both.items() if name == ALL or each > of_all}
         if len(by_name) > MAX_CLEARED_NAMES:
             by_name = {ALL: max(by_name.values())}
-        return Record(min(self.start_ms, other.start_ms), by_name)
+        removals = _highest_of(self.removals, other.removals)
+        newest = sorted(removals.items(), key=lambda item: item[::-1])[-MAX_CLEARED_NAMES:]
+        return Record(min(self.start_ms, other.start_ms), by_name, dict(newest))
+
+
+def _highest_of(ours: Mapping[str, int], theirs: Mapping[str, int]) -> dict[str, int]:
+    return {name: max(ours.get(name, 0), theirs.get(name, 0)) for name in (*ours, *theirs)}
 
 
 class Generations:
@@ -143,7 +154,7 @@ class Generations:
             self._closed = self._closed - Counter(names)
 
     def learn(self, other: Record) -> set[str]:
-        """Merge another node's record, and return the names whose generation has risen."""
+        """Merge another record, and return the names whose generation has risen."""
         with self._lock:
             former, self.record = self.record, self.record.merged(other)
             if self.record != former:
@@ -163,10 +174,13 @@ class Generations:
             return self._write() or not self.file.paths
 
     def _write(self) -> bool:
-        record = self.record
-        return self.file.write({"start": record.start_ms, "generations": record.by_name})
+        start_ms, by_name, removals = self.record
+        return self.file.write(
+            {"start": start_ms, "generations": by_name, "removals": {**removals}}
+        )
 
 
 def _parse(saved: dict[str, Any]) -> Record:
     by_name = {str(name): int(generation) for name, generation in saved["generations"].items()}
-    return Record(int(saved["start"]), by_name)
+    removals = {str(text): int(end_ms) for text, end_ms in saved.get("removals", {}).items()}
+    return Record(int(saved["start"]), by_name, removals)

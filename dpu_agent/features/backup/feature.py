@@ -52,7 +52,8 @@ class Backups(Feature):
         super().__init__(parts)
         keeper = parts.feature(Conversations).keeper
         values = parts.feature(ValueRules)
-        self._warden = Warden(BackupParts(**vars(parts), keeper=keeper, values=values))
+        missed = parts.feature(Clearing).missed
+        self._warden = Warden(BackupParts(**vars(parts), keeper=keeper, values=values), missed)
 
     async def open(self) -> None:
         await self._warden.recover()

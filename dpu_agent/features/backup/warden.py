@@ -20,10 +20,11 @@ from dpu_agent.features.backup.checkpoint import create
 from dpu_agent.features.backup.known_blocks import Origin
 from dpu_agent.features.backup.own_backups import OwnBackups, is_due
 from dpu_agent.features.backup.parts import BackupParts
-from dpu_agent.features.backup.repository import SPARED, SUCCEEDED, VERIFIED, Repository
+from dpu_agent.features.backup.repository import SPARED, SUCCEEDED, VERIFIED, Repository, made_ms
 from dpu_agent.features.backup.restore import restore
 from dpu_agent.features.backup.sparing_duty import SparingDuty
 from dpu_agent.features.backup.targets import ImpatientTarget, open_target
+from dpu_agent.features.clearing.missed_clears import MissedClears
 from dpu_agent.segments.requests import Advance
 from dpu_agent.segments.volume import MANIFEST_FILE
 from dpu_agent.tiers.ssd.nvme import readable_directories
@@ -78,8 +79,8 @@ def _opened_duty(parts: BackupParts) -> SparingDuty:
 class Warden:
     """All methods belong to the agent's loop, except ``figures``."""
 
-    def __init__(self, parts: BackupParts) -> None:
-        self.parts, self.tasks = parts, parts.tasks
+    def __init__(self, parts: BackupParts, missed: MissedClears) -> None:
+        self.parts, self.tasks, self._missed = parts, parts.tasks, missed
         environment = parts.environment
         self._failures: dict[str, str] = {}
         self._flaws: dict[str, str] = {}
@@ -264,6 +265,7 @@ class Warden:
                     f"backup.restore_from: {error}. Without that setting, the agent starts with "
                     f"what it has"
                 ) from error
+        await self._missed.repeat(will_serve=not config.cluster.listen)
         for mark in marks:
             try:
                 mark.unlink()
@@ -277,6 +279,7 @@ class Warden:
         backup, cause = await asyncio.to_thread(self._newest_usable, url)
         if backup:
             _log.info("restoring backup %s from %s", backup, url)
+            await self._missed.note_restore(made_ms(backup), self.parts.once_persistent)
             request = RunTaskRequest(task="restore", backup=backup)
             try:
                 outcome = await asyncio.shield(self.start(request, url).ended)
@@ -310,7 +313,9 @@ class Warden:
             config = self.parts.config().backup
             # The next restore must not take the empty backup of an agent that has lost all.
             has_blocks = any(store.stats().blocks for store in self.parts.tiers.ports[0].stores)
-            if has_blocks and is_due(self._own.age_ms, config.every_s):
+            # Nor one that is newer than a clear, and still has its blocks.
+            is_fit = has_blocks and not self._missed.are_awaited
+            if is_fit and is_due(self._own.age_ms, config.every_s):
                 with suppress(KvlaneError):  # the task has logged it, and it is a condition
                     await self._back_up(config)
             await asyncio.sleep(min(config.every_s or _LOOK_EVERY_S, _LOOK_EVERY_S))

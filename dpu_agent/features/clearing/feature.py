@@ -12,11 +12,13 @@ from functools import partial
 from threading import Event
 
 from dpu_agent.core.feature import AgentParts, Feature
+from dpu_agent.core.generations import Record
 from dpu_agent.core.long_tasks import LongTask
 from dpu_agent.features.clearing.customer_blocks import names_around
 from dpu_agent.features.clearing.erasure import erase
 from dpu_agent.features.clearing.fence import engines_kept_out
 from dpu_agent.features.clearing.finding import blocks_in, find_namespace, find_tenant
+from dpu_agent.features.clearing.missed_clears import MissedClears
 from dpu_agent.features.clearing.removal import Removal
 from dpu_agent.features.clearing.scope import Scope
 from dpu_agent.features.clearing.tenant_blocks import TenantBlocks
@@ -32,6 +34,7 @@ _CLEAR, _ERASE, _FIND = "clear", "erase", "find tenant"
 _CLEAR_PERSISTENT = "clear persistent"
 _CLEAR_NAMESPACES, _FIND_NAMESPACE = "clear namespaces", "find namespace"
 _REMOVALS = _CLEAR, _CLEAR_PERSISTENT, _CLEAR_NAMESPACES, _ERASE
+_TAKE_PERSISTENT = _CLEAR_PERSISTENT, _ERASE
 _TASKS = _FIND, _FIND_NAMESPACE, *_REMOVALS, *(_PAUSE + each for each in _REMOVALS)
 _LOOK_EVERY_S = 0.05
 _HIGHEST_GENERATION = 1 << 62
@@ -51,6 +54,7 @@ class Clearing(Feature):
         self.starters: dict[str, StartTask] = dict.fromkeys(_TASKS, self._start)
         """The tasks of clears and erasures, by name. Only these pass from node to node."""
         self._run_there: RunThere | None = None
+        self.missed = MissedClears(parts)
 
     def add_task(self, name: str, start: StartTask) -> None:
         """Take a later feature's part in an erasure."""
@@ -115,7 +119,7 @@ class Clearing(Feature):
         return scope.fenced_names
 
     def _removal(self, task: str, whose: TenantBlocks) -> Removal:
-        takes_persistent = task in (_CLEAR_PERSISTENT, _ERASE)
+        takes_persistent = task in _TAKE_PERSISTENT
         return Removal(self.parts, whose, erases=task == _ERASE, takes_persistent=takes_persistent)
 
     def _pause(self, task: str, scope: Scope, advance: Advance) -> TaskOutcome:
@@ -136,12 +140,17 @@ class Clearing(Feature):
 
     def _remove(self, task: str, scope: Scope, generation: int, advance: Advance) -> TaskOutcome:
         pause, whose = self._pauses.get((task, scope)), blocks_in(self.parts, scope)
+        generations = self.parts.agent.generations
         with engines_kept_out(self.parts, fenced := self._fenced_by(scope)):
-            is_durable = self.parts.agent.generations.advance(fenced, generation)
+            is_durable = generations.advance(fenced, generation)
             if task == _ERASE:
                 outcome = erase(self.parts, whose, advance)
             else:
                 outcome = self._removal(task, whose).run(advance)
+            # A backup that began before this moment may have the blocks.
+            removals = scope.removals(takes_persistent=task in _TAKE_PERSISTENT)
+            ends_ms = dict.fromkeys(removals, self.parts.environment.wall_ms())
+            generations.learn(Record(generations.record.start_ms, {}, ends_ms))
             # An engine would not save a block that its agent still finds at this one.
             self.parts.on_loop(self.parts.agent.replicas.withdraw_losses())
         if pause is not None:

@@ -42,8 +42,10 @@ class Removal:
         *,
         erases: bool,
         takes_persistent: bool = False,
+        may_take: Callable[[KeyArray], Mask] | None = None,
     ) -> None:
-        """With ``takes_persistent``, only held blocks stay."""
+        """With ``takes_persistent``, only held blocks stay. ``may_take`` narrows the walk."""
+        self._may_take = may_take
         self._parts, self._blocks = parts, parts.blocks
         self._whose, self._erases, self._takes_persistent = whose, erases, takes_persistent
         self._keeper = parts.feature(Conversations).keeper
@@ -119,6 +121,8 @@ class Removal:
     def _remove(self, piece: Piece) -> Piece:
         """Remove the tenant's blocks of a piece, and return those that stay."""
         piece = piece.only(self._whose.are_own(piece))
+        if self._may_take is not None:
+            piece = piece.only(self._may_take(piece.keys))
         if not len(piece.keys):
             return piece
         if self._erases:

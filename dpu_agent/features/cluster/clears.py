@@ -31,7 +31,7 @@ _LONGEST_SILENCE_S = 30.0
 
 
 def _digest_of(record: Record) -> int:
-    text = repr((record.start_ms, sorted(record.by_name.items())))
+    text = repr((record.start_ms, sorted(record.by_name.items()), sorted(record.removals.items())))
     return int.from_bytes(blake2b(text.encode(), digest_size=8).digest(), "little") or 1
 
 
@@ -40,7 +40,7 @@ class SharedRecord:
 
     def __init__(self, parts: AgentParts, edge: Edge) -> None:
         self._agent, self._generations, self._edge = parts.agent, parts.agent.generations, edge
-        self._roster = edge.node.roster
+        self._roster, self._missed = edge.node.roster, parts.feature(Clearing).missed
         self._announced: Record | None = None
         self._merged: set[int] = set()
         """The digests of other members' present records that this one contains."""
@@ -58,7 +58,14 @@ class SharedRecord:
         """Follow the other members, for ever."""
         while True:
             await self._round()
+            await self._missed.repeat(will_serve=not self._roster.me.member.withholds)
             await asyncio.sleep(_ROUND_S)
+
+    async def catch_up(self) -> None:
+        """After a restore, learn the clears of all running members, and repeat the missed ones."""
+        while self._missed.are_awaited and not await self._round():
+            await asyncio.sleep(_ROUND_S)
+        await self._missed.repeat(will_serve=True)
 
     def _announce(self) -> None:
         if (record := self._generations.record) != self._announced:
@@ -66,7 +73,8 @@ class SharedRecord:
             self._roster.announce(self._edge.now_ns(), clears_digest=_digest_of(record))
             self._edge.flush()
 
-    async def _round(self) -> None:
+    async def _round(self) -> bool:
+        """Return whether all members that were asked have told their records."""
         self._announce()
         roster = self._roster
         peers = self._edge.random.sample(list(roster.peers), len(roster.peers))
@@ -75,6 +83,7 @@ class SharedRecord:
         unknown = tellers.keys() - self._merged - {0, roster.me.member.clears_digest}
         await asyncio.gather(*(self._learn(digest, tellers[digest]) for digest in unknown))
         self._announce()
+        return unknown <= self._merged
 
     async def _learn(self, digest: int, address: str) -> None:
         try:
@@ -83,13 +92,14 @@ class SharedRecord:
         except PEER_ERRORS as error:
             self._edge.warn("%s does not tell its clears (%s)", address, reason_of(error))
             return
-        record = Record(told.start_ms, dict(told.generations))
+        record = Record(told.start_ms, dict(told.generations), dict(told.removals))
         await end_engines(self._agent, await asyncio.to_thread(self._generations.learn, record))
         self._merged.add(digest)
 
     async def _on_question(self, _packet: Packet, channel: Channel) -> None:
-        start_ms, by_name = self._generations.record
-        channel.send(Packet(clears=ClearRecord(start_ms=start_ms, generations=by_name)))
+        start_ms, by_name, removals = self._generations.record
+        told = ClearRecord(start_ms=start_ms, generations=by_name, removals=removals)
+        channel.send(Packet(clears=told))
 
 
 class PassedTasks:

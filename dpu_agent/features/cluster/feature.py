@@ -108,6 +108,7 @@ class Cluster(Feature):
         self._member = ClusterMember(parts, outside, keeper=keeper, values=values)
         self._is_open = True
         self._clears = SharedRecord(parts, self._member.edge)
+        self._member.precede_serving(self._clears.catch_up)
         PassedTasks(parts, self._member.edge)
         self._keys = KeyAgreement(parts, self._member.edge)
 

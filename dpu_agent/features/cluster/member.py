@@ -8,7 +8,7 @@ import os
 import re
 import zlib
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from random import Random
 from typing import NamedTuple
@@ -117,6 +117,7 @@ class ClusterMember:
         self.own = parts.blocks
         self.count_sessions = parts.agent.load.count_sessions
         self._withholding_watchers: list[Callable[[], object]] = []
+        self._before_serving: list[Callable[[], Awaitable[None]]] = []
         self._base_stamp = 0
         file = self._open_node(parts, outside)
         self._open_transport(parts, outside)
@@ -255,7 +256,13 @@ class ClusterMember:
             self.own.stamp_unstamped(base_stamp)
             self._base_stamp = base_stamp
 
+    def precede_serving(self, step: Callable[[], Awaitable[None]]) -> None:
+        """Await a step whenever the member is about to leave its fence."""
+        self._before_serving.append(step)
+
     async def _prepare_serving(self) -> None:
+        for step in self._before_serving:
+            await step()
         self._stamp_unstamped()
         await self._intake.data_keys.catch_up()
         await self._conversations.copies.remove_all_ended()

@@ -352,8 +352,15 @@ class Packet(_message.Message):
     def __init__(self, sender: _Optional[str] = ..., boot: _Optional[int] = ..., rumors: _Optional[_Iterable[bytes]] = ..., number: _Optional[int] = ..., receiver: _Optional[int] = ..., wants_all: bool = ..., unmoved: _Optional[int] = ..., asked_members: _Optional[int] = ..., noted_members: _Optional[int] = ..., deletion: _Optional[_Union[Deletion, _Mapping]] = ..., has_custody: bool = ..., is_synced: bool = ..., asks_kept: bool = ..., load: _Optional[_Union[Load, _Mapping]] = ..., cluster: _Optional[str] = ..., stamp: _Optional[int] = ..., wall_s: _Optional[int] = ..., asks_versions: bool = ..., versions: _Optional[bytes] = ..., asked_deletion: _Optional[int] = ..., is_founding: bool = ..., lease: _Optional[_Union[Lease, _Mapping]] = ..., leased_ns: _Optional[int] = ..., is_newcomer: bool = ..., padding: _Optional[bytes] = ..., ping: bool = ..., ack: bool = ..., ping_request: _Optional[str] = ..., nack: bool = ..., push_pull: bool = ..., changes: _Optional[_Union[Changes, _Mapping]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., where: _Optional[bytes] = ..., holders: _Optional[_Union[Holders, _Mapping]] = ..., holds: _Optional[bytes] = ..., found: _Optional[bytes] = ..., attach: _Optional[_Union[Attach, _Mapping]] = ..., fetch: _Optional[bytes] = ..., remove: _Optional[bytes] = ..., offer: _Optional[_Union[Offer, _Mapping]] = ..., purge: _Optional[bytes] = ..., conversation: _Optional[bytes] = ..., journal: _Optional[_Union[Journal, _Mapping]] = ..., lists: _Optional[bytes] = ..., key_rules: _Optional[str] = ..., value_page: _Optional[_Union[ValuePage, _Mapping]] = ..., watch: bool = ..., clears: _Optional[_Union[ClearRecord, _Mapping]] = ..., task: _Optional[_Union[PassedTask, _Mapping]] = ..., data_keys: _Optional[_Union[DataKeys, _Mapping]] = ...) -> None: ...
 
 class ClearRecord(_message.Message):
-    __slots__ = ("start_ms", "generations")
+    __slots__ = ("start_ms", "generations", "removals")
     class GenerationsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
+    class RemovalsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -362,9 +369,11 @@ class ClearRecord(_message.Message):
         def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
     START_MS_FIELD_NUMBER: _ClassVar[int]
     GENERATIONS_FIELD_NUMBER: _ClassVar[int]
+    REMOVALS_FIELD_NUMBER: _ClassVar[int]
     start_ms: int
     generations: _containers.ScalarMap[str, int]
-    def __init__(self, start_ms: _Optional[int] = ..., generations: _Optional[_Mapping[str, int]] = ...) -> None: ...
+    removals: _containers.ScalarMap[str, int]
+    def __init__(self, start_ms: _Optional[int] = ..., generations: _Optional[_Mapping[str, int]] = ..., removals: _Optional[_Mapping[str, int]] = ...) -> None: ...
 
 class PassedTask(_message.Message):
     __slots__ = ("request", "identity", "response", "error_class", "error")

@@ -9,9 +9,8 @@ from dpu_agent.core.generations import ALL, Generations, Record
 from kvlane.limits import MAX_CLEARED_NAMES
 
 NAMES = ALL, "a", "a/b", "c"
-RECORDS = st.builds(
-    Record, st.integers(1, 9), st.dictionaries(st.sampled_from(NAMES), st.integers(1, 9))
-)
+TIMES = st.dictionaries(st.sampled_from(NAMES), st.integers(1, 9))
+RECORDS = st.builds(Record, st.integers(1, 9), TIMES, TIMES)
 WRITTEN_BY_0_4_0 = """{"format": 1, "start": 7, "generations": {"a": 9},
 "sha256": "217ffa89e46130ccc21cebaef103e3494f257179990173f699a4b1459b44cae5"}"""
 
@@ -22,11 +21,18 @@ def test_records_merge_alike_in_any_order_and_lose_no_clear(records):
     assert merged == reduce(Record.merged, records[::-1] * 2)
     for name, generation in (item for each in records for item in each.by_name.items()):
         assert max(merged.by_name.get(each, 0) for each in (ALL, name)) >= generation
+    for text, end_ms in (item for each in records for item in each.removals.items()):
+        assert merged.removals[text] >= end_ms
 
 
 def test_too_many_names_become_a_clear_of_all():
     many = Record(1, {str(number): number + 1 for number in range(MAX_CLEARED_NAMES)})
     assert many.merged(Record(2, {"more": 1})) == Record(1, {ALL: MAX_CLEARED_NAMES})
+
+
+def test_too_many_removals_lose_the_oldest_and_widen_none():
+    many = {str(number): number + 2 for number in range(MAX_CLEARED_NAMES)}
+    assert Record(1, {}, many).merged(Record(1, {}, {"oldest": 1})).removals == many
 
 
 def test_a_node_that_has_heard_of_its_own_clear_gives_it_no_second_generation():
