@@ -50,6 +50,10 @@ def fail_commits(cluster, machine, count):
         other.disk.is_full = False
 
 
+def keep_versions(cluster, count):
+    cluster.site.config = replace(cluster.site.config, conversations=ConversationsConfig(count))
+
+
 def owners(cluster):
     return [each for each in cluster.machines for _ in records(each, OWN)]
 
@@ -84,18 +88,44 @@ def test_an_acknowledged_commit_wins_if_only_its_replica_is_left(new_cluster):
     assert [newest(each)[0] for each in owners(cluster)] == [[PROMPT, 1, 200]]
 
 
-def test_failed_commits_that_outnumber_the_kept_versions_become_the_fork(new_cluster):
-    cluster = new_cluster(ADDRESSES, 2)
-    cluster.site.config = replace(cluster.site.config, conversations=ConversationsConfig(1))
-    dying, keeper, _ = committed(cluster, 3)
-    fail_commits(cluster, dying, 3)
+@with_and_without_etcd
+@pytest.mark.parametrize(("versions", "failures"), [(1, 1), (1, 3), (2, 2)])
+@pytest.mark.parametrize("commits", [0, 1])
+def test_failed_commits_that_fill_the_kept_versions_give_way(
+    versions, failures, commits, etcd, new_cluster
+):
+    keep_versions(cluster := new_cluster(ADDRESSES, 2, etcd), versions)
+    first, dying, _ = committed(cluster, 3)
+    first.agent.kill()  # a side remembers the version with which it has arrived
+    cluster.wait()
+    assert cluster.count_tokens(dying) == 2
+    cluster.restart(first)
+    cluster.wait(60)
+    assert owners(cluster) == [dying]
+    fail_commits(cluster, dying, failures)
     dying.agent.kill()
     cluster.wait()
-    assert cluster.count_tokens(keeper) == 2
-    commit(keeper, 200)
+    assert cluster.count_tokens(first) == 2
+    (keeper,) = (each for each in cluster.machines if each is not dying and records(each, OWN))
+    for _ in range(commits):
+        commit(keeper, 200)
     cluster.restart(dying)
     cluster.wait(60)
-    assert cluster.count_tokens(dying) == 3
+    assert [newest(each)[0] for each in owners(cluster)] == [[PROMPT, 1, *[200] * commits]]
+    assert not any(each.agent.causes() for each in cluster.machines)
+
+
+def test_an_acknowledged_version_is_kept_until_the_next_one_is_acknowledged(new_cluster):
+    def numbers():
+        return [each.number for each in records(owner, OWN)[0].facts.versions]
+
+    keep_versions(cluster := new_cluster(ADDRESSES, 2), 1)
+    owner, *_ = committed(cluster, 3)
+    fail_commits(cluster, owner, 3)
+    assert numbers() == [1, 4]
+    cluster.wait()
+    commit(owner, 200)
+    assert numbers() == [5]
 
 
 def test_the_hold_of_a_side_with_failed_commits_stays(new_cluster):

@@ -36,12 +36,12 @@ def standing_of(record: ConversationRecord) -> Standing:
 
 
 def without_failed(record: ConversationRecord) -> ConversationRecord:
-    """Return a record as it was before its failed commits, if it still has that version."""
+    """Return a record as it was before its failed commits. The ledger keeps that version."""
     number, may_be_acknowledged = standing_of(record)
-    numbers = [0, *(each.number for each in record.facts.versions)]
-    if may_be_acknowledged or number not in numbers:
+    if may_be_acknowledged:
         return record
-    former, count = ConversationRecord(), numbers.index(number)
+    former = ConversationRecord()
+    count = sum(each.number <= number for each in record.facts.versions)
     former.CopyFrom(record)
     failed = {each.stamp for each in record.facts.versions[count:]}
     del former.tips[count:], former.facts.versions[count:], former.repeats[:]

@@ -324,22 +324,27 @@ class Ledger:
         self._remove_old_versions(record, now_ms)
         self.counts["commits_total"] += 1
 
-    def acknowledge(self, conversation: bytes) -> None:
+    def acknowledge(self, conversation: bytes, now_ms: int) -> None:
         """Sync that the newest version has its copies. Only then may its writer learn that."""
         record = self.catalogue.load(conversation)
         if record and record.tips and self.admits(record):
             newest = record.facts.versions[-1]
             if newest.unacknowledged:
-                newest.unacknowledged, newest.is_in_doubt = 0, False
-                self.save(record)
+                with self.changing(record):
+                    newest.unacknowledged, newest.is_in_doubt = 0, False
+                    self._remove_old_versions(record, now_ms)
 
     def _remove_old_versions(self, record: ConversationRecord, now_ms: int) -> None:
-        """Keep the last versions, and for each running lease the one that has asked for it."""
+        """Keep the last versions, and for each running lease the one that has asked for it.
+
+        The last acknowledged one stays too, so that failed commits can always be taken back.
+        """
         facts = record.facts
         asking = [
             version_kept_by(facts, name) for name, end in facts.leases.items() if end > now_ms
         ]
         kept = {version.number for version in asking if version is not None}
+        kept.add(standing_of(record).number)
         for at in reversed(range(len(record.tips) - self.config.versions)):
             if facts.versions[at].number not in kept:
                 self.refer(record, [record.tips[at]], -1)

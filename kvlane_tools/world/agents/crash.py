@@ -55,16 +55,10 @@ class SingleCrash:
         await asyncio.gather(self._return(), *map(self._go_on, self._writers))
 
     async def check(self) -> None:
-        """Complain unless each name has what its writer has last committed or read.
-
-        Failed commits that fill all kept versions cannot be taken back, and so may follow a read.
-        """
-        has_few_versions = self._cluster.site.config.conversations.versions <= _MOST_FAILURES + 1
+        """Complain unless each name has what its writer has last committed or read."""
         for writer in self._writers:
             expected = writer.tokens
             await self._patiently(self._read, writer, self._cluster.machines)
-            if has_few_versions and not writer.has_committed:
-                del writer.tokens[len(expected) :]
             if writer.tokens != expected and (expected or writer.has_committed):
                 claim = "an acknowledged commit" if writer.has_committed else "a version"
                 detail = f"{writer.chat.name} has {writer.tokens} instead of {expected}"

@@ -127,7 +127,7 @@ class Agreement:
                     effect="the commit may or may not last",
                     remedy=f"{error.remedy}, then commit again",
                 ) from None
-        await self._keeper.run(self._keeper.ledger.acknowledge, conversation)
+        await self._keeper.run(self._keeper.ledger.acknowledge, conversation, self._keeper.now_ms())
 
     async def require_known(self, record: ConversationRecord) -> None:
         """Without etcd, absent members must know one that runs here, or they could confirm a drop.
