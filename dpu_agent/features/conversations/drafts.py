@@ -30,6 +30,8 @@ class Draft:
     is_cold: bool
     """The files compress its blocks, because a window will leave them behind."""
     blocks: list[StoredBlock] = field(default_factory=list)
+    sources: Sequence[bytes] = ()
+    """The keys of unlisted rows, from which its last write joins a block."""
 
 
 def is_mere_list(row_bytes: int, blocks: Sequence[StoredBlock], *, is_held: bool) -> bool:
@@ -84,6 +86,12 @@ class Drafts:
         draft.blocks += blocks
         return draft
 
+    def protect(self, draft: Draft, sources: Sequence[bytes]) -> None:
+        """Replace a draft's sources. As its blocks, they are never refused or cleared."""
+        self._holds.admit([(key,) for key in sources], 1)
+        self._holds.admit([(key,) for key in draft.sources], -1)
+        draft.sources = sources
+
     def _make_room(self, draft: Draft, nbytes: int) -> None:
         """End the session's oldest drafts, whose writers may be gone."""
         while self._nbytes[draft.session] + nbytes > MAX_SESSION_DRAFT_BYTES:
@@ -119,6 +127,7 @@ class Drafts:
         """Forget a draft; its blocks stay as ordinary ones."""
         if self.is_open(draft):
             self._release(draft, 0)
+            self.protect(draft, ())
             del self._drafts[draft.session, draft.number]
             self._of_conversation[draft.conversation].remove(draft)
             if not self._of_conversation[draft.conversation]:

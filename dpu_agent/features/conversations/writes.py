@@ -130,7 +130,10 @@ class Writes:
         facts.terms.MergeFrom(request.terms)
         names = caller.session, request.draft, conversation, caller.namespace
         new = Draft(*names, bool(facts.leases), is_cold(facts))
-        return self._ledger.drafts.write(new, request.offset, blocks), blocks
+        sources = caller.stored_keys(request.join.sources[-1:])  # the others are listed parts
+        draft = self._ledger.drafts.write(new, request.offset, blocks)
+        self._ledger.drafts.protect(draft, sources)
+        return draft, blocks
 
     async def _join(
         self, caller: SessionCaller, block: StoredBlock, join: messages.BlockJoin

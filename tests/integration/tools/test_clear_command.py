@@ -13,6 +13,7 @@ from dpu_agent.security.cluster_key_file import add_key
 from host_driver import AdminClient, KeyStatus
 from host_driver.cluster import ClusterClient
 from host_driver.control import ControlClient
+from host_driver.conversations.calls import ConversationCalls
 from kvlane.control.v1.durability_pb2 import RunTaskRequest
 from kvlane.errors import AgentUnreachableError, ConfigError
 from tests.support.agent.replays import kvlane
@@ -94,6 +95,29 @@ def test_clears_beside_writers_remove_nothing_that_was_acknowledged(tmp_path):
         clearing.result()
         assert found(agent, acknowledged) == acknowledged == list(range(60))
         assert all(heard(chat) == said for chat, said in chats.items())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_files", [False, True], ids=["memory", "files"])
+@pytest.mark.parametrize("increment_tokens", [1, 256], ids=["appends", "commits"])
+def test_a_clear_before_each_write_costs_a_held_conversation_no_row(
+    tmp_path, monkeypatch, has_files, increment_tokens
+):
+    write = ConversationCalls.write
+
+    def write_after_a_clear(calls, blocks, **fields):
+        AdminClient(agent.control).clear()
+        return write(calls, blocks, **fields)
+
+    monkeypatch.setattr(ConversationCalls, "write", write_after_a_clear)
+    with running(*disks(tmp_path / "files") if has_files else ()) as agent, host(agent) as dpu:
+        (chat := dpu.conversation("held", increment_tokens=increment_tokens)).hold(600)
+        said = []
+        for seed, count in enumerate([20, 4, 8, 3, 40]):  # some finish a block that has parts
+            said += say(chat, seed, count)
+        assert heard(chat) == said
+        chat.drop()
+        assert AdminClient(agent.control).clear().figures["kept_blocks"] == 0
 
 
 @pytest.mark.slow
