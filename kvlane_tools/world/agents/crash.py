@@ -101,10 +101,11 @@ class SingleCrash:
 
     @contextmanager
     def _lost_packets(self) -> Iterator[None]:
-        cuts, others = self._cluster.site.network.cuts, (each.host for each in self._others)
-        cuts.append(cut := (frozenset([self._dying.host]), frozenset(others)))
+        network, others = self._cluster.site.network, (each.host for each in self._others)
+        network.rejects = False  # an earlier partition may have left it set
+        network.cuts.append(cut := (frozenset([self._dying.host]), frozenset(others)))
         yield
-        cuts.remove(cut)
+        network.cuts.remove(cut)
 
     @contextmanager
     def _paused_others(self) -> Iterator[None]:
