@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import numpy as np
 from numpy.typing import NDArray
 
-from host_driver.integrations.vllm.answer_rule import AnswerRule
+from host_driver.integrations.vllm.scheduler.answer_rule import AnswerRule
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_PLANNED_ANSWER_BLOCKS, MAX_PLANNED_ANSWER_TOKENS
 from kvlane_tools.planning.accesses import Accesses, hashed_keys

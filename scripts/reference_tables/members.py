@@ -12,7 +12,7 @@ from typing import Any
 from dpu_agent.features.nvmeof.wire import Status
 from host_driver import FallbackConfig
 from host_driver.integrations.lmcache.settings import AdapterSettings
-from host_driver.integrations.vllm.settings import ConnectorSettings
+from host_driver.integrations.vllm.protocol.settings import ConnectorSettings
 from kvlane import capsule
 from reference_tables import row, size, table
 

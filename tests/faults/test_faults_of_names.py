@@ -49,7 +49,7 @@ with host_driver.connect_sync(sys.argv[1], namespace=Namespace(name="seeds")) as
 NAME_THINGS = """
 from types import SimpleNamespace
 from host_driver.integrations.lmcache.object_keys import KeyMaker
-from host_driver.integrations.vllm.groups import FULL, CacheGroup, CacheGroups
+from host_driver.integrations.vllm.protocol.groups import FULL, CacheGroup, CacheGroups
 from kvlane.keys import adopted_key, root_key
 from kvlane.namespace import Namespace
 for rank in range(2):

@@ -10,7 +10,7 @@ import pytest
 
 from host_driver.emulated import EmulatedAgent
 from host_driver.integrations.sglang.prefixes import PoolPresence, usable_prefix
-from host_driver.integrations.vllm.plan import BlockRun
+from host_driver.integrations.vllm.protocol.plan import BlockRun
 from tests.support.driver.driver_calls import frozen
 from tests.support.engines.small_engine import SmallEngine
 from tests.support.engines.vllm_requests import FakeRequest, FakeStep

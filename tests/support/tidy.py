@@ -49,7 +49,8 @@ BANS = (
         r"|dpu_agent/telemetry/events/opening"
         r"|host_driver/(nodes|control)"  # agents of 0.4.0 do not tell the date of a clear
         # An engine's start is compared with the times of its model's files.
-        r"|host_driver/integrations/(file_digests|folder_name|sglang/weights|vllm/model_identity)"
+        r"|host_driver/integrations/(file_digests|folder_name|sglang/weights)"
+        r"|host_driver/integrations/vllm/keys/model_identity"
         r"|tests/engines/vllm/(stored_bytes|test_keyed_settings)"
         r"|tests/unit/host_driver/integrations/test_(folder_name|hub_weights)"
         r"|proto/kvlane/(base/tracing|control/tls/__init__)"

@@ -1,8 +1,8 @@
 """``KvlaneConnector`` keeps vLLM's KV cache in an agent; see docs/engines.md.
 
-The ``scheduler`` looks prompts up and sends each ``worker`` a ``plan`` of loads and saves. The
-workers run these ``transfers`` in background threads. ``KvlaneTier`` is the other way in: a
-secondary ``tier`` below vLLM's own offloading to the CPU. See also docs/internals/vllm.md.
+The ``scheduler`` looks prompts up and sends each ``worker`` a plan of loads and saves, which run in
+background threads. ``KvlaneTier`` is the other way in: a secondary ``tier`` below vLLM's own
+offloading to the CPU. docs/internals/vllm.md has the map.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from host_driver.integrations.releases import VLLM
 __all__ = ["KvlaneConnector", "KvlaneTier"]
 _MODULES = {
     "KvlaneConnector": "host_driver.integrations.vllm.connector",
-    "KvlaneTier": "host_driver.integrations.vllm.tier",
+    "KvlaneTier": "host_driver.integrations.vllm.tier.manager",
 }
 
 

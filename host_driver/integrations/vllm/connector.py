@@ -30,40 +30,45 @@ from host_driver.integrations.folder_name import FolderName
 from host_driver.integrations.generations import highest_of
 from host_driver.integrations.naming import of_tenant
 from host_driver.integrations.releases import VLLM
-from host_driver.integrations.vllm.announcer import Announcer
-from host_driver.integrations.vllm.answer_rule import AnswerRule
-from host_driver.integrations.vllm.answers import Answers, may_reason
-from host_driver.integrations.vllm.block_layout import layout_of, require_codable
-from host_driver.integrations.vllm.cacheable import cacheable_under
-from host_driver.integrations.vllm.clears import Clears
-from host_driver.integrations.vllm.control_calls import (
+from host_driver.integrations.vllm.keys.cacheable import cacheable_under
+from host_driver.integrations.vllm.keys.describe import describe_rank, heads_of
+from host_driver.integrations.vllm.keys.model_identity import folder_name_of
+from host_driver.integrations.vllm.keys.weights import Weights
+from host_driver.integrations.vllm.load_rule.rule import EngineShape
+from host_driver.integrations.vllm.patches.clears import Clears
+from host_driver.integrations.vllm.patches.control_calls import (
     follow_adapters,
     follow_weights,
     has_no_used_blocks,
 )
-from host_driver.integrations.vllm.describe import describe_rank, heads_of
-from host_driver.integrations.vllm.float_layouts import layer_pages
-from host_driver.integrations.vllm.groups import groups_of
-from host_driver.integrations.vllm.held_blocks import (
+from host_driver.integrations.vllm.patches.siblings import Parents, register_by_name
+from host_driver.integrations.vllm.protocol.groups import groups_of
+from host_driver.integrations.vllm.protocol.messages import (
+    EndedSaves,
+    RankMetadata,
+    StepMetadata,
+    ranks_of,
+)
+from host_driver.integrations.vllm.protocol.plan import Rank, StepPlan, Turn, WeightsReport
+from host_driver.integrations.vllm.protocol.settings import ConnectorSettings
+from host_driver.integrations.vllm.protocol.shards import own_part, shards_of, turns_of
+from host_driver.integrations.vllm.protocol.statistics import KvlaneMetrics, KvlaneStats
+from host_driver.integrations.vllm.scheduler.announcer import Announcer
+from host_driver.integrations.vllm.scheduler.answer_rule import AnswerRule
+from host_driver.integrations.vllm.scheduler.answers import Answers, may_reason
+from host_driver.integrations.vllm.scheduler.held_blocks import (
     HeldBlocks,
     UncertainBlocks,
     expected_hit_tokens,
 )
-from host_driver.integrations.vllm.load_rule import EngineShape
-from host_driver.integrations.vllm.lookup import StoredParts
-from host_driver.integrations.vllm.messages import EndedSaves, RankMetadata, StepMetadata, ranks_of
-from host_driver.integrations.vllm.model_identity import folder_name_of
-from host_driver.integrations.vllm.paged_cache import PagedCache
-from host_driver.integrations.vllm.plan import Rank, StepPlan, Turn, WeightsReport
-from host_driver.integrations.vllm.scheduler import Duties, Offer, SchedulerSide
-from host_driver.integrations.vllm.sessions import RootBytes, SessionConversations
-from host_driver.integrations.vllm.settings import ConnectorSettings
-from host_driver.integrations.vllm.shards import own_part, shards_of, turns_of
-from host_driver.integrations.vllm.sibling_loads import SiblingLoads
-from host_driver.integrations.vllm.siblings import Parents, register_by_name
-from host_driver.integrations.vllm.statistics import KvlaneMetrics, KvlaneStats
-from host_driver.integrations.vllm.weights import Weights
-from host_driver.integrations.vllm.worker import WorkerSide
+from host_driver.integrations.vllm.scheduler.lookup import StoredParts
+from host_driver.integrations.vllm.scheduler.sessions import RootBytes, SessionConversations
+from host_driver.integrations.vllm.scheduler.sibling_loads import SiblingLoads
+from host_driver.integrations.vllm.scheduler.side import Duties, Offer, SchedulerSide
+from host_driver.integrations.vllm.worker.block_layout import layout_of, require_codable
+from host_driver.integrations.vllm.worker.float_layouts import layer_pages
+from host_driver.integrations.vllm.worker.paged_cache import PagedCache
+from host_driver.integrations.vllm.worker.side import WorkerSide
 from kvlane.codecs.cache_layout import CacheLayout
 from kvlane.codecs.steps import needs_tables
 from kvlane.errors import ConfigError

@@ -49,7 +49,7 @@ def _follow_configurations(arguments: Any) -> None:
 def _note_files(engine: Any, *, is_front_end: bool = False) -> None:
     if engine and engine.model_config and engine.kv_transfer_config:
         for settings in _own_settings(vars(engine.kv_transfer_config)):
-            identity = import_module("host_driver.integrations.vllm.model_identity")
+            identity = import_module("host_driver.integrations.vllm.keys.model_identity")
             named = settings.get("weights_version", "")
             identity.note_folders(engine, named, is_front_end=is_front_end)
         if _LMCACHE in str(engine.kv_transfer_config):
@@ -58,9 +58,9 @@ def _note_files(engine: Any, *, is_front_end: bool = False) -> None:
 
 def _join_lmcache(engine: Any) -> None:
     if engine.lora_config:
-        import_module("host_driver.integrations.vllm.lmcache_lora").keep_adapters_apart()
+        import_module("host_driver.integrations.vllm.patches.lmcache_lora").keep_adapters_apart()
     if nearest_caller("EngineCore"):
-        import_module("host_driver.integrations.vllm.lmcache_clears").follow_clears()
+        import_module("host_driver.integrations.vllm.patches.lmcache_clears").follow_clears()
 
 
 def _own_settings(transfer: dict[str, Any]) -> list[dict[str, Any]]:

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from host_driver.integrations.vllm import plugin
-from host_driver.integrations.vllm.lmcache_lora import keep_adapters_apart
+from host_driver.integrations.vllm.patches.lmcache_lora import keep_adapters_apart
 
 METADATA = "lmcache.integration.vllm.lmcache_mp_metadata"
 TOKENS = list(range(600))

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from host_driver.integrations.vllm.paged_cache import PagedCache
+from host_driver.integrations.vllm.worker.paged_cache import PagedCache
 
 LAYERS, BLOCKS, HEADS, TOKENS, CONTENT = 3, 12, 2, 4, 8
 LAYER_ELEMENTS = BLOCKS * HEADS * TOKENS * CONTENT

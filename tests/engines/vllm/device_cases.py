@@ -11,12 +11,12 @@ import pytest
 import torch
 
 from host_driver.integrations.packed_records import record_page
-from host_driver.integrations.vllm import layer_loads, paged_cache
-from host_driver.integrations.vllm.paged_cache import PagedCache
-from host_driver.integrations.vllm.plan import BlockRun, StepPlan
-from host_driver.integrations.vllm.settings import ConnectorSettings
-from host_driver.integrations.vllm.staged_cache import StagedCache
-from host_driver.integrations.vllm.worker import WorkerSide
+from host_driver.integrations.vllm.protocol.plan import BlockRun, StepPlan
+from host_driver.integrations.vllm.protocol.settings import ConnectorSettings
+from host_driver.integrations.vllm.worker import layer_loads, paged_cache
+from host_driver.integrations.vllm.worker.paged_cache import PagedCache
+from host_driver.integrations.vllm.worker.side import WorkerSide
+from host_driver.integrations.vllm.worker.staged_cache import StagedCache
 from kvlane.keys import adopted_key
 from tests.engines import simulated_device
 from tests.engines.simulated_device import on_device

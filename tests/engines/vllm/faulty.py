@@ -19,7 +19,7 @@ from vllm.v1.kv_offload.cpu.shared_offload_region import SharedOffloadRegion
 from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
 
 from host_driver.integrations.vllm import KvlaneConnector, KvlaneTier
-from host_driver.integrations.vllm.groups import FULL, groups_of
+from host_driver.integrations.vllm.protocol.groups import FULL, groups_of
 from kvlane.keys import adopted_key
 from tests.engines.vllm.engines import FAULT_FILE
 

@@ -11,8 +11,8 @@ import pytest
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.worker.gpu import kv_connector
 
-from host_driver.integrations.vllm.messages import StepMetadata
-from host_driver.integrations.vllm.plan import StepPlan
+from host_driver.integrations.vllm.protocol.messages import StepMetadata
+from host_driver.integrations.vllm.protocol.plan import StepPlan
 from tests.engines.vllm.test_shards import BLOCK_IDS, PATIENT, SIZES, Ranks
 from tests.support.agent_process import AgentProcess
 from tests.support.waiting import wait_until

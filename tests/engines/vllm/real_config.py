@@ -9,9 +9,9 @@ from unittest.mock import patch
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.config import build_offloading_config
 from vllm.engine.arg_utils import EngineArgs
 
-from host_driver.integrations.vllm.describe_tier import describe_tier
-from host_driver.integrations.vllm.model_identity import folder_name_of
-from host_driver.integrations.vllm.tier import TierSettings
+from host_driver.integrations.vllm.keys.model_identity import folder_name_of
+from host_driver.integrations.vllm.tier.describe import describe_tier
+from host_driver.integrations.vllm.tier.manager import TierSettings
 from tests.engines.vllm.cache_groups import cache_of
 from tests.engines.vllm.engines import BLOCK_TOKENS, connector_options
 from tests.support.engines.vllm_engine_config import describe

@@ -31,7 +31,7 @@ from vllm.v1.request import Request, RequestStatus
 from vllm.v1.structured_output import StructuredOutputManager
 
 from host_driver.integrations.vllm.connector import EndedSaves, RankMetadata
-from host_driver.integrations.vllm.plan import WeightsReport
+from host_driver.integrations.vllm.protocol.plan import WeightsReport
 from kvlane.keys import adopted_key
 from kvlane.namespace import Namespace
 from tests.engines.manual import printed

@@ -16,8 +16,8 @@ from vllm.lora.request import LoRARequest
 from vllm.sampling_params import SamplingParams
 from vllm.v1.request import Request
 
-from host_driver.integrations.vllm import scheduler
-from host_driver.integrations.vllm.settings import ConnectorSettings
+from host_driver.integrations.vllm.protocol.settings import ConnectorSettings
+from host_driver.integrations.vllm.scheduler import side as scheduler
 from kvlane.errors import ConfigError
 from tests.engines.manual import printed, printed_block
 from tests.engines.vllm.beside_siblings import MultiEngine, kvlane, multi, sibling

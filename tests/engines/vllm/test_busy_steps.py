@@ -7,7 +7,7 @@ import random
 import pytest
 from vllm.lora.request import LoRARequest
 
-from host_driver.integrations.vllm import scheduler
+from host_driver.integrations.vllm.scheduler import side as scheduler
 from tests.engines.vllm.engines import BLOCK_TOKENS
 from tests.engines.vllm.simulated_steps import MOST_STEPS, STEP_S, ConnectedEngine
 from tests.support.engines.vllm_requests import AtOnce, FakeLink

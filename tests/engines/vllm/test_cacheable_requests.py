@@ -12,7 +12,7 @@ from vllm.pooling_params import PoolingParams
 from vllm.sampling_params import SamplingParams
 from vllm.v1.request import Request
 
-from host_driver.integrations.vllm.cacheable import NOT_CAUSAL, cacheable_under
+from host_driver.integrations.vllm.keys.cacheable import NOT_CAUSAL, cacheable_under
 from tests.engines.vllm.real_config import changed, config_of
 
 PLACEHOLDER = 9

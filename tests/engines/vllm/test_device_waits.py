@@ -5,7 +5,7 @@ from unittest.mock import call, create_autospec
 
 import torch
 
-from host_driver.integrations.vllm.device_waits import sleeping_wait
+from host_driver.integrations.vllm.worker.device_waits import sleeping_wait
 
 
 def test_cuda_gets_a_blocking_event(monkeypatch):

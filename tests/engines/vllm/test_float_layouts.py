@@ -11,8 +11,8 @@ import pytest
 import torch
 from vllm.v1.kv_cache_interface import KVQuantMode
 
-from host_driver.integrations.vllm.float_layouts import layer_pages
-from host_driver.integrations.vllm.paged_cache import PagedCache
+from host_driver.integrations.vllm.worker.float_layouts import layer_pages
+from host_driver.integrations.vllm.worker.paged_cache import PagedCache
 from kvlane.errors import ConfigError
 from tests.engines.vllm import planned_caches
 from tests.engines.vllm.engines import BLOCK_TOKENS

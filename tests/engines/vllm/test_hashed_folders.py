@@ -12,7 +12,7 @@ from vllm import plugins
 
 from host_driver.integrations import folder_name
 from host_driver.integrations.file_history import claim
-from host_driver.integrations.vllm import scheduler
+from host_driver.integrations.vllm.scheduler import side as scheduler
 from tests.engines.vllm.engines import BLOCK_TOKENS, Engine, connector_options
 from tests.engines.vllm.real_config import config_of, folders_key
 from tests.engines.vllm.simulated_steps import ConnectedEngine, TieredEngine, answer_to

@@ -7,7 +7,7 @@ from collections import Counter
 
 from vllm.model_executor.models.config import MODELS_CONFIG_MAP
 
-from host_driver.integrations.vllm.cacheable import NOT_CAUSAL
+from host_driver.integrations.vllm.keys.cacheable import NOT_CAUSAL
 from tests.engines.vllm.vllm_fields import VERDICTS_FILE, installed_fields, verdicts
 
 CAUSAL_WITHOUT_PREFIX_CACHE = {"Qwen3_5ForSlotDecision"}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from host_driver.integrations.vllm.connector import KvlaneConnector
-from host_driver.integrations.vllm.tier import KvlaneTier
+from host_driver.integrations.vllm.tier.manager import KvlaneTier
 from tests.engines.judged_methods import faults_of
 
 

@@ -16,10 +16,10 @@ from vllm.config import LoadConfig, LoRAConfig, MultiModalConfig, WeightTransfer
 from vllm.config.attention import HiSparseConfig
 from vllm.v1.attention.backends.registry import AttentionBackendEnum
 
-from host_driver.integrations.vllm import keyed_settings
-from host_driver.integrations.vllm.describe_tier import KEYED_FOR_TIER, VARIABLES_FOR_TIER
-from host_driver.integrations.vllm.layer_forms import KEYED_OF_SPEC
-from host_driver.integrations.vllm.model_identity import departures_of
+from host_driver.integrations.vllm.keys import keyed_settings
+from host_driver.integrations.vllm.keys.model_identity import departures_of
+from host_driver.integrations.vllm.protocol.layer_forms import KEYED_OF_SPEC
+from host_driver.integrations.vllm.tier.describe import KEYED_FOR_TIER, VARIABLES_FOR_TIER
 from kvlane.errors import ConfigError
 from tests.engines.vllm.real_config import changed, config_of, connector_key, folders_key, tier_key
 from tests.engines.vllm.vllm_fields import installed_fields, verdicts

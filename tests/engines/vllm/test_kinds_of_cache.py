@@ -7,9 +7,9 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from host_driver.integrations.vllm.block_layout import layout_of
-from host_driver.integrations.vllm.groups import groups_of
-from host_driver.integrations.vllm.paged_cache import PagedCache
+from host_driver.integrations.vllm.protocol.groups import groups_of
+from host_driver.integrations.vllm.worker.block_layout import layout_of
+from host_driver.integrations.vllm.worker.paged_cache import PagedCache
 from kvlane.errors import ConfigError
 from tests.engines.vllm.cache_groups import cache_of
 from tests.support.engines.vllm_engine_config import describe, engine

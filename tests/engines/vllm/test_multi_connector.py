@@ -17,9 +17,9 @@ from vllm.distributed.kv_transfer.kv_connector.v1.nixl.connector import NixlConn
 from vllm.distributed.kv_transfer.kv_connector.v1.nixl.metadata import NixlHandshakePayload
 from vllm.v1.outputs import KVConnectorOutput
 
-from host_driver.integrations.vllm import scheduler
-from host_driver.integrations.vllm.messages import EndedSaves
-from host_driver.integrations.vllm.request_params import SAVED_TOKENS
+from host_driver.integrations.vllm.protocol.messages import EndedSaves
+from host_driver.integrations.vllm.scheduler import side as scheduler
+from host_driver.integrations.vllm.scheduler.request_params import SAVED_TOKENS
 from kvlane.errors import ConfigError
 from tests.engines.manual import printed
 from tests.engines.vllm.beside_siblings import MultiEngine, kvlane, multi, sibling

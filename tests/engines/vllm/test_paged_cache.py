@@ -7,7 +7,7 @@ import pytest
 import torch
 from vllm.v1.kv_cache_layout import KVCacheLayout
 
-from host_driver.integrations.vllm.paged_cache import PagedCache
+from host_driver.integrations.vllm.worker.paged_cache import PagedCache
 from kvlane.errors import ConfigError
 
 LAYERS, BLOCKS, HEADS, TOKENS, CONTENT = 3, 6, 2, 4, 8

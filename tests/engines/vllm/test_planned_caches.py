@@ -10,8 +10,8 @@ import torch
 from vllm.v1.core.kv_cache_utils import resolve_kv_cache_block_sizes
 from vllm.v1.kv_cache_layout import KVCacheLayout
 
-from host_driver.integrations.vllm.groups import FULL, SCRATCH, STATE, WINDOW, groups_of
-from host_driver.integrations.vllm.paged_cache import PagedCache
+from host_driver.integrations.vllm.protocol.groups import FULL, SCRATCH, STATE, WINDOW, groups_of
+from host_driver.integrations.vllm.worker.paged_cache import PagedCache
 from tests.engines.vllm.planned_caches import BLOCKS, HAS_MANAGERS, MODELS, allocated, plan
 
 EXTENSIBLE = (False, True) if HAS_MANAGERS else (False,)

@@ -14,8 +14,8 @@ from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request
 from vllm.v1.structured_output import StructuredOutputManager
 
-from host_driver.integrations.vllm import scheduler
 from host_driver.integrations.vllm.connector import EndedSaves, RankMetadata
+from host_driver.integrations.vllm.scheduler import side as scheduler
 from kvlane.keys import adopted_key
 from kvlane.namespace import Namespace
 from tests.engines.vllm.engines import connector_options

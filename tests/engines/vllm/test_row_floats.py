@@ -11,9 +11,9 @@ import torch
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading import worker
 from vllm.v1.core import kv_cache_utils
 
-from host_driver.integrations.vllm.float_layouts import layer_pages
-from host_driver.integrations.vllm.layer_forms import specs_by_layer
-from host_driver.integrations.vllm.row_floats import row_layouts
+from host_driver.integrations.vllm.protocol.layer_forms import specs_by_layer
+from host_driver.integrations.vllm.tier.row_floats import row_layouts
+from host_driver.integrations.vllm.worker.float_layouts import layer_pages
 from kvlane.errors import ConfigError
 from tests.engines.vllm.planned_caches import BLOCKS, HAS_MANAGERS, allocated
 

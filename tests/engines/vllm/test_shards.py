@@ -15,7 +15,7 @@ from vllm.engine.arg_utils import EngineArgs
 
 from host_driver.integrations.vllm import connector
 from host_driver.integrations.vllm.connector import KvlaneConnector, StepMetadata
-from host_driver.integrations.vllm.plan import BlockRun, StepPlan
+from host_driver.integrations.vllm.protocol.plan import BlockRun, StepPlan
 from tests.engines import make_model
 from tests.engines.vllm import planned_caches
 from tests.engines.vllm.engines import Engine, connector_options

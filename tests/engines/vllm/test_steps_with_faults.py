@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from host_driver.integrations.vllm import scheduler
+from host_driver.integrations.vllm.scheduler import side as scheduler
 from tests.engines.vllm.engines import BLOCK_TOKENS
 from tests.engines.vllm.simulated_steps import MOST_STEPS, ConnectedEngine, answer_to
 from tests.support.engines.vllm_requests import AtOnce

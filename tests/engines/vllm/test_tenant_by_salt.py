@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from host_driver.integrations.key_batches import keys_by_root
-from host_driver.integrations.vllm import scheduler
+from host_driver.integrations.vllm.scheduler import side as scheduler
 from kvlane.customers import NO_CUSTOMER, customer_id, customers_of
 from tests.engines.vllm import simulated_steps
 from tests.engines.vllm.engines import BLOCK_TOKENS, connector_options

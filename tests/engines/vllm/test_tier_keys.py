@@ -14,8 +14,8 @@ from vllm.lora.request import LoRARequest
 from vllm.sampling_params import SamplingParams
 from vllm.v1.request import Request
 
-from host_driver.integrations.vllm.describe_tier import describe_tier
-from host_driver.integrations.vllm.tier import TierSettings
+from host_driver.integrations.vllm.tier.describe import describe_tier
+from host_driver.integrations.vllm.tier.manager import TierSettings
 from kvlane.errors import ConfigError
 from tests.engines.vllm.engines import BLOCK_TOKENS
 from tests.engines.vllm.real_config import changed, config_of, folders_key, tier_key

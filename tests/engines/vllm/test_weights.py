@@ -9,7 +9,7 @@ import torch
 
 from host_driver.integrations import tensor_checksums
 from host_driver.integrations.callers import is_scheduler_paused, model_getter
-from host_driver.integrations.vllm.weights import Weights
+from host_driver.integrations.vllm.keys.weights import Weights
 
 TYPES = [torch.uint8, torch.float8_e4m3fn, torch.bfloat16, torch.float32, torch.int64]
 

@@ -17,8 +17,8 @@ from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.inventory import Inventory, Notice, Offer
 from host_driver.integrations.mover import in_place
 from host_driver.integrations.mover.threads import Mover
-from host_driver.integrations.vllm import tier_jobs
-from host_driver.integrations.vllm.tier_jobs import TierJob, TierJobs
+from host_driver.integrations.vllm.tier import jobs as tier_jobs
+from host_driver.integrations.vllm.tier.jobs import TierJob, TierJobs
 from kvlane_tools.command_line.status import fetch_report
 from tests.support.agent_process import AgentProcess
 from tests.support.cluster.clusters import cluster_of, files_in, keys_of, restart

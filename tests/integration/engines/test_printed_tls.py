@@ -13,7 +13,7 @@ from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.given_settings import EngineSettings
 from host_driver.integrations.lmcache.settings import AdapterSettings
 from host_driver.integrations.sglang.settings import HiCacheSettings
-from host_driver.integrations.vllm.settings import ConnectorSettings
+from host_driver.integrations.vllm.protocol.settings import ConnectorSettings
 from kvlane.namespace import Namespace
 from tests.engines.manual import printed, running
 from tests.support.blocks import random_keys

@@ -9,8 +9,14 @@ import pytest
 
 from host_driver import ConversationClient, Namespace
 from host_driver.integrations.agent_link import AgentLink
-from host_driver.integrations.vllm.groups import FULL, STATE, WINDOW, CacheGroup, CacheGroups
-from host_driver.integrations.vllm.sessions import (
+from host_driver.integrations.vllm.protocol.groups import (
+    FULL,
+    STATE,
+    WINDOW,
+    CacheGroup,
+    CacheGroups,
+)
+from host_driver.integrations.vllm.scheduler.sessions import (
     Lease,
     SessionConversations,
     conversation_name,

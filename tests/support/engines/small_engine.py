@@ -16,11 +16,11 @@ from host_driver import DriverConfig, SyncDpu
 from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.mover.threads import Mover
 from host_driver.integrations.naming import named_by_content
-from host_driver.integrations.vllm.block_loads import Loader
-from host_driver.integrations.vllm.block_saves import Saver
-from host_driver.integrations.vllm.figures import Figures
-from host_driver.integrations.vllm.plan import BlockRun
-from host_driver.integrations.vllm.staged_cache import StagedCache
+from host_driver.integrations.vllm.protocol.figures import Figures
+from host_driver.integrations.vllm.protocol.plan import BlockRun
+from host_driver.integrations.vllm.worker.block_loads import Loader
+from host_driver.integrations.vllm.worker.block_saves import Saver
+from host_driver.integrations.vllm.worker.staged_cache import StagedCache
 from kvlane.keys import adopted_key, root_key
 from kvlane.namespace import Namespace
 from tests.support.driver.driver_calls import BLOCK

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from statistics import mean
 from typing import NamedTuple
 
-from host_driver.integrations.vllm.forecast import Prompt, Queues
-from host_driver.integrations.vllm.load_rule import MOST_PROMPTS, EngineShape, LoadRule
+from host_driver.integrations.vllm.load_rule.forecast import Prompt, Queues
+from host_driver.integrations.vllm.load_rule.rule import MOST_PROMPTS, EngineShape, LoadRule
 
 BLOCK_TOKENS = 16
 LATENCY_S, EMPTY_STEP_S = 0.001, 0.002

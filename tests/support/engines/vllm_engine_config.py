@@ -5,8 +5,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from host_driver.integrations.vllm.describe import describe_rank
-from host_driver.integrations.vllm.settings import ConnectorSettings
+from host_driver.integrations.vllm.keys.describe import describe_rank
+from host_driver.integrations.vllm.protocol.settings import ConnectorSettings
 from kvlane.namespace import Namespace
 
 

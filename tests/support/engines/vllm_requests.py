@@ -11,10 +11,10 @@ from typing import Any
 import numpy as np
 
 from host_driver.integrations.generations import Generations
-from host_driver.integrations.vllm.groups import FULL, CacheGroup, CacheGroups
-from host_driver.integrations.vllm.held_blocks import HeldBlocks
-from host_driver.integrations.vllm.lookup import StoredParts
-from host_driver.integrations.vllm.scheduler import Duties, SchedulerSide
+from host_driver.integrations.vllm.protocol.groups import FULL, CacheGroup, CacheGroups
+from host_driver.integrations.vllm.scheduler.held_blocks import HeldBlocks
+from host_driver.integrations.vllm.scheduler.lookup import StoredParts
+from host_driver.integrations.vllm.scheduler.side import Duties, SchedulerSide
 from kvlane.keys import adopted_key
 
 BLOCK_TOKENS = 4

@@ -13,7 +13,7 @@ from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.engine_pipeline import engine_root
 from host_driver.integrations.given_settings import EngineSettings
 from host_driver.integrations.lmcache.settings import AdapterSettings
-from host_driver.integrations.vllm.settings import ConnectorSettings
+from host_driver.integrations.vllm.protocol.settings import ConnectorSettings
 from kvlane.errors import ConfigError
 from kvlane.keys import root_key
 from kvlane.namespace import Namespace

@@ -11,7 +11,7 @@ from host_driver import DriverConfig
 from host_driver.integrations.given_settings import EngineSettings
 from host_driver.integrations.lmcache.settings import AdapterSettings
 from host_driver.integrations.sglang.settings import HiCacheSettings
-from host_driver.integrations.vllm.settings import ConnectorSettings
+from host_driver.integrations.vllm.protocol.settings import ConnectorSettings
 from kvlane.errors import ConfigError
 from tests.support.repository import ROOT
 

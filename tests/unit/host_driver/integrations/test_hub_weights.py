@@ -8,7 +8,7 @@ import pytest
 
 from host_driver.integrations import file_digests, folder_name
 from host_driver.integrations.folder_name import FolderName, note_before_load
-from host_driver.integrations.vllm.model_identity import folder_name_of
+from host_driver.integrations.vllm.keys.model_identity import folder_name_of
 from tests.support.engines.hub_cache import download
 from tests.support.waiting import wait_until
 

@@ -21,10 +21,10 @@ from host_driver.integrations.nonfinite import (
     page_of,
 )
 from host_driver.integrations.packed_records import record_page
-from host_driver.integrations.vllm.block_saves import Saver
-from host_driver.integrations.vllm.figures import Figures
-from host_driver.integrations.vllm.plan import BlockRun
-from host_driver.integrations.vllm.staged_cache import StagedCache
+from host_driver.integrations.vllm.protocol.figures import Figures
+from host_driver.integrations.vllm.protocol.plan import BlockRun
+from host_driver.integrations.vllm.worker.block_saves import Saver
+from host_driver.integrations.vllm.worker.staged_cache import StagedCache
 from tests.support.engines.memory_cache import MemoryCache
 from tests.support.engines.sending_link import SendingLink
 

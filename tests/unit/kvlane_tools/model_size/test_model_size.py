@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from host_driver.integrations.vllm.groups import CacheGroup, CacheGroups
-from host_driver.integrations.vllm.request_params import RequestParams
-from host_driver.integrations.vllm.saves import new_blocks
-from host_driver.integrations.vllm.tracked import Tracked
+from host_driver.integrations.vllm.protocol.groups import CacheGroup, CacheGroups
+from host_driver.integrations.vllm.scheduler.request_params import RequestParams
+from host_driver.integrations.vllm.scheduler.saves import new_blocks
+from host_driver.integrations.vllm.scheduler.tracked import Tracked
 from kvlane.errors import ConfigError
 from kvlane_tools.model_size.blocks import size_of
 from kvlane_tools.model_size.layers import layers_of

@@ -1,0 +1,1 @@
+"""What scheduler and workers share: settings, the cache's shape, and their messages."""

@@ -1,0 +1,1 @@
+"""``KvlaneTier``, a secondary tier below vLLM's own offloading to the CPU."""

@@ -1,0 +1,68 @@
+"""Follows the weights for the secondary tier, which has no part in the workers.
+
+It calls the workers through the engine's executor, and waits for their checksums.
+"""
+
+from __future__ import annotations
+
+from host_driver.integrations.callers import nearest_caller
+from host_driver.integrations.folder_name import FolderName
+from host_driver.integrations.vllm.keys.epoch import Epoch, private_epoch
+from host_driver.integrations.vllm.keys.weights import change_in
+from host_driver.integrations.vllm.patches.control_calls import follow_weights, has_no_used_blocks
+from host_driver.integrations.vllm.protocol.plan import WeightsReport
+
+
+class TierEpoch:
+    """The epoch of a tier. Create this while vLLM creates the tier."""
+
+    def __init__(self, folder_name: FolderName) -> None:
+        self._folder_name = folder_name
+        self._scheduler = nearest_caller("SchedulerInterface")
+        self._core = nearest_caller("EngineCore")
+        self._epoch = Epoch(workers=1)
+        self._is_wanted = False
+        # A reset of the GPU's cache alone leaves the former blocks in vLLM's CPU cache.
+        follow_weights(self._epoch.doubt, self._epoch.doubt)
+        self._change()
+
+    @property
+    def suffix(self) -> bytes:
+        """Appended to each of vLLM's keys."""
+        return (self._folder_name.value or b"") + self._epoch.suffix
+
+    @property
+    def has_folder_name(self) -> bool:
+        """False while the model's folders are hashed. No request is cached until then."""
+        return self._folder_name.value is not None
+
+    def is_ready(self) -> bool:
+        """Whether ``suffix`` fits the weights. If not, the next ``settle`` checks them."""
+        self._is_wanted = not self._epoch.is_known
+        return self._epoch.is_known
+
+    def reset(self) -> None:
+        """Follow a reset of vLLM's CPU cache."""
+        scheduler = self._scheduler
+        if scheduler and has_no_used_blocks(scheduler.kv_cache_manager.block_pool):
+            self._epoch.reset(hides=not scheduler.pause_state)
+        else:
+            self._epoch.make_private()
+        self._is_wanted = False
+
+    def settle(self) -> None:
+        """Check the weights if a request waits for that; call this at the end of each step.
+
+        Only then are they final. In a pause they may not even be in memory.
+        """
+        if self._is_wanted and not self._scheduler.pause_state:
+            self._is_wanted = False
+            if question := self._epoch.take_question():
+                self._epoch.hear([WeightsReport(question, (0, 0), self._change())])
+
+    def _change(self) -> bytes:
+        """Join the workers' checksums; the result is empty for the weights of the start."""
+        if self._core is None:
+            return private_epoch()
+        changes: list[bytes] = self._core.model_executor.collective_rpc(change_in)
+        return repr(changes).encode() if any(changes) else b""
