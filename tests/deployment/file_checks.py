@@ -326,6 +326,16 @@ def test_the_engines_pod_passes_the_schema(tmp_path: Path) -> None:
     validate([read("kubernetes/engine-pod.yaml")], tmp_path)
 
 
+@pytest.mark.parametrize(("release", "policy"), [("1.25.0", None), ("1.26.0-eks", "Honor")])
+def test_members_spread_only_over_the_nodes_that_take_them(
+    release: str, policy: str | None
+) -> None:
+    text = helm("template", f"--kube-version={release}", "kv", values=VALUES["StatefulSet"])
+    (members,) = (each for each in yaml.safe_load_all(text) if each["kind"] == "StatefulSet")
+    (spread,) = members["spec"]["template"]["spec"]["topologySpreadConstraints"]
+    assert spread.get("nodeTaintsPolicy") == policy
+
+
 def test_a_named_zone_stays_and_the_machine_is_the_node() -> None:
     named = VALUES["StatefulSet"] | {"config": {"cluster": {"zone": "rack-7"}}}
     for values, zone in (VALUES["StatefulSet"], "$(NODE_NAME)"), (named, "rack-7"):

@@ -86,6 +86,10 @@ spec:
     - maxSkew: 1
       topologyKey: kubernetes.io/hostname
       whenUnsatisfiable: DoNotSchedule
+      {{- /* Else a tainted node counts as empty, and keeps each other node to one member. */}}
+      {{- if semverCompare ">=1.26.0-0" .Capabilities.KubeVersion.Version }}
+      nodeTaintsPolicy: Honor
+      {{- end }}
       labelSelector: {matchLabels: {{ toJson $labels }}}
   {{- end }}
   {{- with $service.nodeSelector }}
