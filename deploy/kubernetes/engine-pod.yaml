@@ -16,13 +16,19 @@ spec:
         - |
           {"kv_connector": "KvlaneConnector", "kv_role": "kv_both",
            "kv_connector_module_path": "host_driver.integrations.vllm",
-           "kv_connector_extra_config": {"target": "kvlane-agent:50057", "tls_directory": "/run/tls"}}
+           "kv_connector_extra_config": {"target": "kvlane-agent:50057",
+                                         "tls_directory": "/run/tls", "salt_file": "/run/salt/salt"}}
       env:
         - {name: HOME, value: /tmp}
       volumeMounts:
         - {name: tls, mountPath: /run/tls, readOnly: true}
+        - {name: salt, mountPath: /run/salt, readOnly: true}
+        - {name: shm, mountPath: /dev/shm}
         # The path must be the chart's sharedHostPath.
         - {name: shared, mountPath: /var/lib/kvlane-shared}
   volumes:
     - {name: tls, secret: {secretName: engine-tls, defaultMode: 0440}}
+    - {name: salt, secret: {secretName: engine-salt, defaultMode: 0440}}
+    # vLLM's ranks talk through /dev/shm, and need more than a pod's 64 MiB.
+    - {name: shm, emptyDir: {medium: Memory}}
     - {name: shared, hostPath: {path: /var/lib/kvlane-shared, type: Directory}}

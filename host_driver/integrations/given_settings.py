@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from numbers import Real
+from pathlib import Path
 from typing import Any, ClassVar
 
 from host_driver.config import DriverConfig
 from host_driver.integrations.agent_link import DEFAULT_DEADLINE_MS
 from kvlane.base.text.listed_values import joined
+from kvlane.base.text.saved_files import cause_of, read_text
 from kvlane.errors import ConfigError
 
 _OF_DRIVER = ("pipeline", "tls_directory", "data_path", "service_class", "verify_checksums")
@@ -33,8 +35,10 @@ class EngineSettings:
 
     target: str = ""
     """The agent's control plane, ``host:port``."""
-    salt: str = ""
+    salt: str = field(default="", repr=False)
     """The tenant's secret. Only engines with the same salt find each other's blocks."""
+    salt_file: str = ""
+    """A file with the salt, which keeps it out of the engine's log and command line."""
     weights_version: str = ""
     """A name for the weights. Change it when they change in a way that kvlane cannot see."""
     deadline_ms: int = DEFAULT_DEADLINE_MS
@@ -60,6 +64,10 @@ class EngineSettings:
             raise ConfigError(f'{self.OPTION} needs "target": the agent\'s "host:port"')
         if not isinstance(self.salt, str):
             raise ConfigError("salt must be a text; put it in quotes")
+        if self.salt_file != "":
+            if self.salt:
+                raise ConfigError("salt and salt_file are both set; keep only salt_file")
+            object.__setattr__(self, "salt", _read_salt(self.salt_file))
         for name in self.POSITIVE:
             if not isinstance(value := getattr(self, name), Real) or not float(value) > 0:
                 raise ConfigError(f"{name} must be positive, not {value!r}")
@@ -87,6 +95,22 @@ class EngineSettings:
             # All at once, since data_path is valid only together with tls_directory.
             ours["driver"] = DriverConfig(**{**cls.DRIVER, **_given(ours), **driver})
         return cls(**ours)
+
+
+def _read_salt(path: object) -> str:
+    """Return a file's text without its last line ends. Errors omit the path: it may be a salt."""
+    if not isinstance(path, str | Path):
+        raise ConfigError("salt_file must be a path; put it in quotes")
+    try:
+        salt = read_text(Path(path).absolute()).rstrip("\n")
+    except (OSError, ValueError) as error:
+        raise ConfigError(
+            f"salt_file cannot be read ({cause_of(error)}); "
+            f"name a text file that each of the engine's processes can read"
+        ) from None
+    if not salt.strip():
+        raise ConfigError("salt_file is empty; fill it, as with `openssl rand -hex 16 > FILE`")
+    return salt
 
 
 def _given(values: Mapping[str, Any]) -> dict[str, Any]:

@@ -25,7 +25,10 @@ SMALL = {
 }
 """Values with which four agents fit a machine of two cores."""
 _REPLACED = {"YOUR/kvlane": REPOSITORY, "200Gi": "1Gi", "180GiB": "256MiB", "sudo ": ""}
-_START = "kubectl apply -f engine.json"
+_START = (
+    "kubectl create secret generic engine-salt --from-literal=salt=1 --dry-run=client -o json"
+    " | kubectl apply -f -\nkubectl apply -f engine.json"
+)
 _COMMAND_S, _PATIENCE_S = 600, 90
 _EVERYTHING = """kubectl get pods -o wide; kubectl get events | tail -15
 for pod in $(kubectl get pods -o name); do echo $pod; kubectl logs --tail=25 $pod; done"""

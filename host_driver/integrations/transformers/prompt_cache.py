@@ -117,12 +117,14 @@ class PromptCache:
             raise ConfigError("config and driver are the same setting; pass only one")
         target = listed_values.joined(target, "target")
         pipeline = listed_values.joined(pipeline, "pipeline")
-        settings.update(target=target, deadline_ms=deadline_ms)
-        config = with_pipeline(_PromptSettings.from_mapping(settings).driver, pipeline)
+        as_text = salt.hex() if isinstance(salt, bytes | bytearray) else salt  # only for the checks
+        settings.update(target=target, deadline_ms=deadline_ms, salt=as_text)
+        given = _PromptSettings.from_mapping(settings)
+        config = with_pipeline(given.driver, pipeline)
         require_whole("block_tokens", block_tokens)
         if block_tokens < 1:
             raise ConfigError(f"block_tokens is {block_tokens}; pass a positive number")
-        salt = salt.encode() if isinstance(salt, str) else salt
+        salt = salt if salt and not isinstance(salt, str) else given.salt.encode()
         namespace, self._form = describe_model(model, weights_version, block_tokens)
         if self._form.is_hybrid and (step := quantiser_of(config.pipeline)):
             raise ConfigError(f"{step} cannot quantise windows and states; remove it from pipeline")

@@ -21,6 +21,7 @@ from host_driver import DriverConfig
 from host_driver.emulated import EmulatedAgent, EmulatedOptions
 from host_driver.integrations.transformers import PromptCache
 from host_driver.integrations.transformers import prompt_cache as integration
+from kvlane.errors import ConfigError
 from tests.engines.make_model import make_model
 from tests.engines.transformers.second_process import answer
 from tests.support.driver.driver_calls import freeze, start_agent
@@ -100,6 +101,19 @@ def test_a_long_prompt_passes_the_buffer_in_parts(
         loaded = prompts.load(PROMPT)
     assert loaded.tokens == 96
     assert same(loaded.cache, cache, 96)
+
+
+def test_a_salt_gives_the_same_keys_in_every_form(
+    agent: EmulatedAgent, model: torch.nn.Module, tmp_path: Path
+) -> None:
+    (file := tmp_path / "salt").write_bytes(b"forms\r\n")
+    with PromptCache(agent.control, model, salt_file=file) as prompts:
+        assert prompts.save(computed(model, PROMPT), PROMPT) == 96
+    for salt, tokens in ("forms", 96), (b"forms", 96), (b"forms\r\n", 0):
+        with PromptCache(agent.control, model, salt=salt) as prompts:
+            assert prompts.load(PROMPT).tokens == tokens
+    with pytest.raises(ConfigError, match="both set"):
+        PromptCache(agent.control, model, salt=b"\xff", salt_file=file)
 
 
 def test_one_token_at_least_is_left_to_compute(

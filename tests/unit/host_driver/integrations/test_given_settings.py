@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import traceback
 from dataclasses import fields
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -19,6 +21,7 @@ every_engine = pytest.mark.parametrize(
     "engine", [AdapterSettings, ConnectorSettings, HiCacheSettings]
 )
 ON_A_DEVICE = {"verbs": "pyverbs", "device_options": {"device": "mlx5_0", "traffic_class": 104}}
+SALT = " pepper é "
 BESIDE = {
     "pipeline": "int8",
     "tls_directory": "certificates",
@@ -59,6 +62,42 @@ def test_settings_reach_the_driver_from_either_place(engine: Any, values: dict[s
 def test_a_wrong_setting_is_named(engine: Any, values: dict[str, Any], told: str) -> None:
     with pytest.raises(ConfigError, match=told):
         engine.from_mapping({"target": "there:1", **values})
+
+
+@every_engine
+@pytest.mark.parametrize("form", ["{}", "{}\n", "{}\r\n", "\ufeff{}\r\n\r\n"])
+def test_a_file_gives_the_salt_whatever_editor_wrote_it(
+    engine: Any, form: str, tmp_path: Path
+) -> None:
+    (file := tmp_path / "salt").write_bytes(form.format(SALT).encode())
+    values = {"target": "there:1", "weights_version": "1", "salt_file": str(file)}
+    settings = engine.from_mapping(values)
+    assert settings.salt == SALT
+    assert SALT not in repr(settings)
+
+
+@every_engine
+@pytest.mark.parametrize(
+    ("content", "values", "told"),
+    [
+        (b"", {}, "salt_file is empty"),
+        (b"\xef\xbb\xbf \r\n", {}, "salt_file is empty"),
+        (SALT.encode("utf-16"), {}, "not UTF-8"),
+        (SALT.encode(), {"salt": SALT}, "both set"),
+        (b"", {"salt_file": SALT}, "cannot be read .No such file"),
+        (b"", {"salt_file": "-"}, "cannot be read .No such file"),
+        (b"", {"salt_file": "."}, "cannot be read .Is a directory"),
+        (b"", {"salt_file": [SALT]}, "must be a path"),
+        (b"", {"salt_file": None}, "must be a path"),
+    ],
+)
+def test_a_wrong_salt_file_is_refused_without_showing_the_salt(
+    engine: Any, content: bytes, values: dict[str, Any], told: str, tmp_path: Path
+) -> None:
+    (file := tmp_path / "salt").write_bytes(content)
+    with pytest.raises(ConfigError, match=told) as refusal:
+        engine.from_mapping({"target": "there:1", "salt_file": str(file), **values})
+    assert SALT not in "".join(traceback.format_exception(refusal.value))
 
 
 def test_sglangs_own_names_are_left_to_it() -> None:

@@ -18,6 +18,7 @@ from dpu_agent.security.audit_keys import read_public_key
 from dpu_agent.security.audit_verify import verify_log
 from dpu_agent.security.cluster_key_file import read_keys
 from dpu_agent.security.policy import read_policy_file
+from host_driver.integrations.vllm.protocol.settings import ConnectorSettings
 from kvlane import limits
 from kvlane.base.settings.config import load_file
 from kvlane.base.text.saved_files import UnreadableFileError, read_text
@@ -41,6 +42,7 @@ WHOLE: dict[str, Reader] = {
     "cluster keys": read_keys,
     "nvmeof keys": lambda path: read_chap_keys(NvmeofConfig(keys_file=str(path))),
     "audit key": read_public_key,
+    "salt": lambda path: ConnectorSettings(target="there:1", salt_file=str(path)),
     "scenario": lambda path: scenario_text(str(path)),
     "model": lambda path: read_config(str(path)),
     "codec figures": lambda path: compression(str(path)),
