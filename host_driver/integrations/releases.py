@@ -89,3 +89,5 @@ SGLANG = Engine("SGLang", "sglang", ("0.5.23", "1.0.1"))
 SGLANG_SCHEDULER = "sglang.srt.managers.scheduler"
 """The module that marks a process as one of an SGLang server."""
 TRANSFORMERS = Engine("transformers", "transformers", ("5.27.0", "5.27.1"))
+TORCH = Engine("torch", "torch", ("2.13.0", "2.16.0"))
+ENGINES = {each.package: each for each in (VLLM, LMCACHE, SGLANG, TRANSFORMERS, TORCH)}

@@ -24,17 +24,18 @@ from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.by_salt import by_salt, suffix_of_request
-from host_driver.integrations.callers import is_scheduler_paused, model_getter
 from host_driver.integrations.engine_pipeline import engine_root
 from host_driver.integrations.folder_name import FolderName
 from host_driver.integrations.generations import highest_of
 from host_driver.integrations.naming import of_tenant
+from host_driver.integrations.private_parts.vllm import VllmPart
 from host_driver.integrations.releases import VLLM
 from host_driver.integrations.vllm.keys.cacheable import cacheable_under
 from host_driver.integrations.vllm.keys.describe import describe_rank, heads_of
 from host_driver.integrations.vllm.keys.model_identity import folder_name_of
 from host_driver.integrations.vllm.keys.weights import Weights
 from host_driver.integrations.vllm.load_rule.rule import EngineShape
+from host_driver.integrations.vllm.patches.calling_engine import CallingEngine
 from host_driver.integrations.vllm.patches.clears import Clears
 from host_driver.integrations.vllm.patches.control_calls import (
     follow_adapters,
@@ -90,6 +91,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
 
     @VLLM.fitting()
     def __init__(self, vllm_config: Any, role: KVConnectorRole, kv_cache_config: Any) -> None:
+        VllmPart.check_all()
         super().__init__(vllm_config, role, kv_cache_config)
         transfer = vllm_config.kv_transfer_config
         self._settings = ConnectorSettings.from_mapping(transfer.kv_connector_extra_config)
@@ -117,8 +119,9 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         if self._settings.by_layer:
             _require_steps_in_turn(vllm_config)
         if role == KVConnectorRole.SCHEDULER:
-            follow_weights(self._doubt_weights, self._follow_own_reset)
-            follow_adapters(self._note_adapter)
+            self._engine = CallingEngine()
+            follow_weights(self._engine, self._doubt_weights, self._follow_own_reset)
+            follow_adapters(self._engine, self._note_adapter)
 
     @classmethod
     def requires_piecewise_for_cudagraph(cls, extra_config: dict[str, Any]) -> bool:
@@ -140,6 +143,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
     @VLLM.fitting()
     def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
         """Learn the cache's layout, and connect."""
+        get_model = VllmPart.WORKER.caller().get_model
         engine, config = self._vllm_config, self._kv_cache_config
         parallel = engine.parallel_config
         rank = get_tp_group().rank_in_group
@@ -147,8 +151,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         context_rank = _rank_in(get_dcp_group, parallel.decode_context_parallel_size)
         stage = get_pp_group().rank_in_group
         self._place = stage, rank + prefill_rank * parallel.tensor_parallel_size
-        get_model = model_getter()
-        shards = shards_of(engine, config, get_model() if get_model else None, rank, context_rank)
+        shards = shards_of(engine, config, get_model(), rank, context_rank)
         labels = [] if self._settings.split_heads else shards.labels
         heads = heads_of(engine, config, rank) if self._settings.split_heads else range(0)
         layers = [group.layer_names for group in config.kv_cache_groups]
@@ -247,6 +250,10 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         return name
 
     # In the scheduler.
+
+    def bind_kv_cache_manager(self, kv_cache_manager: Any) -> None:
+        """Keep the manager of vLLM's blocks."""
+        self._kv_cache_manager = kv_cache_manager
 
     @VLLM.fitting()
     def set_xfer_handshake_metadata_pp_aware(
@@ -406,7 +413,8 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
     def has_pending_push_work(self) -> bool:
         """Whether an idle engine must go on stepping, to hear its workers or publish events."""
         is_hashing = self._scheduler is not None and not self._scheduler.epoch.has_folder_names
-        if is_hashing and not is_scheduler_paused():  # a pause waits until the engine is idle
+        # A pause waits until the engine is idle.
+        if is_hashing and not self._engine.scheduler.pause_state:
             return True
         is_announcing = self._announcer is not None and self._announcer.is_busy
         return is_announcing or bool(self._scheduler and self._scheduler.held)
@@ -423,7 +431,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
     def reset_cache(self) -> bool:
         """Hide the stored blocks by changing the keys, unless the engine has only slept."""
         if has_no_used_blocks(self._kv_cache_manager.block_pool):
-            self._scheduling().reset(hides=not is_scheduler_paused())
+            self._scheduling().reset(hides=not self._engine.scheduler.pause_state)
         else:
             self._scheduling().forget_all()
         if self._announcer:

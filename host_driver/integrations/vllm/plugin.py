@@ -6,11 +6,12 @@ Every vLLM beside kvlane runs it, so it imports little unless the engine uses kv
 from __future__ import annotations
 
 import sys
-from functools import wraps
+from contextlib import suppress
 from importlib import import_module
 from typing import Any
 
-from host_driver.integrations.callers import nearest_caller
+from host_driver.integrations.private_parts.vllm import VllmPart
+from kvlane.errors import ConfigError
 
 _CONNECTOR = "KvlaneConnector"
 _TIER = "KvlaneTier"
@@ -19,31 +20,27 @@ _LMCACHE = "LMCacheMPConnector"
 
 def register() -> None:
     """Note the files now, and whenever a core or a worker begins by asking for the plugins."""
-    plugins: Any = import_module("vllm.plugins")
-    load = plugins.load_general_plugins
-
-    @wraps(load)
-    def load_and_note() -> None:
-        load()
-        _note_files(nearest_caller("VllmConfig"))
-
-    # vLLM runs no plugin again in a forked process, or for a second engine.
-    plugins.load_general_plugins = load_and_note
-    _note_files(nearest_caller("VllmConfig"))
-    if arguments := sys.modules.get("vllm.engine.arg_utils"):
-        _follow_configurations(arguments.EngineArgs)
+    with suppress(ConfigError):  # the connector or tier reports it, if the engine has one
+        # vLLM runs no plugin again in a forked process, or for a second engine.
+        VllmPart.LOAD_PLUGINS.wrap(_load_and_note)
+        if VllmPart.CONFIGURE.module_name in sys.modules:
+            VllmPart.CONFIGURE.wrap(_create_and_note)
+    _note_callers_files()
 
 
-def _follow_configurations(arguments: Any) -> None:
-    create = arguments.create_engine_config
+def _load_and_note(load: Any, *args: Any, **kwargs: Any) -> None:
+    load(*args, **kwargs)
+    _note_callers_files()
 
-    @wraps(create)
-    def create_and_note(*args: Any, **kwargs: Any) -> Any:
-        engine = create(*args, **kwargs)
-        _note_files(engine, is_front_end=True)
-        return engine
 
-    arguments.create_engine_config = create_and_note
+def _create_and_note(create: Any, *args: Any, **kwargs: Any) -> Any:
+    engine = create(*args, **kwargs)
+    _note_files(engine, is_front_end=True)
+    return engine
+
+
+def _note_callers_files() -> None:
+    _note_files(next(VllmPart.CONFIG.callers(), None))
 
 
 def _note_files(engine: Any, *, is_front_end: bool = False) -> None:
@@ -59,7 +56,7 @@ def _note_files(engine: Any, *, is_front_end: bool = False) -> None:
 def _join_lmcache(engine: Any) -> None:
     if engine.lora_config:
         import_module("host_driver.integrations.vllm.patches.lmcache_lora").keep_adapters_apart()
-    if nearest_caller("EngineCore"):
+    if any(VllmPart.CORE.callers()):
         import_module("host_driver.integrations.vllm.patches.lmcache_clears").follow_clears()
 
 
@@ -69,7 +66,7 @@ def _own_settings(transfer: dict[str, Any]) -> list[dict[str, Any]]:
     if transfer.get("kv_connector") == _CONNECTOR:
         return [extra]
     found = [each for child in _listed(extra, "connectors") for each in _own_settings(child)]
-    if not nearest_caller("WorkerWrapperBase"):  # a tier runs in the core
+    if not any(VllmPart.WORKER_WRAPPER.callers()):  # a tier runs in the core
         found += [tier for tier in _listed(extra, "secondary_tiers") if tier.get("type") == _TIER]
     return found
 

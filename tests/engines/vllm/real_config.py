@@ -52,7 +52,7 @@ def tier_key(config, **settings):
     """Return the namespace of the tier."""
     cache = _cache(config)
     spec = SimpleNamespace(config=build_offloading_config(config, cache))
-    return describe_tier(spec, 4096, TierSettings(target="nowhere:1", **settings))
+    return describe_tier(config, cache, spec, 4096, TierSettings(target="nowhere:1", **settings))
 
 
 def folders_key(config, weights_version=""):

@@ -33,6 +33,7 @@ WITHOUT_KERNELS = (
     "test_tier_keys.py",
     "test_tier_steps.py",
     "test_unstable_hashes.py",
+    "test_vllm_parts.py",
     "test_weights.py",
 )
 """Test files that need no model."""

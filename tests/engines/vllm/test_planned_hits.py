@@ -21,6 +21,7 @@ from kvlane.namespace import Namespace
 from tests.engines.vllm.engines import connector_options
 from tests.engines.vllm.planned_caches import HAS_MANAGERS, MODELS, plan
 from tests.engines.vllm.simulated_steps import MOST_STEPS, _model_output
+from tests.engines.vllm.without_engine import in_engine
 from tests.support.engines.vllm_requests import AtOnce, FakeLink
 
 ROOT = bytes(32)
@@ -52,7 +53,8 @@ class Engine:
         block_tokens, hash_tokens = kv_cache_utils.resolve_kv_cache_block_sizes(cache, config)
         kv_cache_utils.init_none_hash(sha256)
         self._hasher = kv_cache_utils.get_request_block_hasher(hash_tokens, sha256)
-        self.scheduler = Scheduler(
+        self.scheduler = in_engine(
+            Scheduler,
             config,
             cache,
             StructuredOutputManager(config),

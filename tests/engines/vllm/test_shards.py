@@ -19,6 +19,7 @@ from host_driver.integrations.vllm.protocol.plan import BlockRun, StepPlan
 from tests.engines import make_model
 from tests.engines.vllm import planned_caches
 from tests.engines.vllm.engines import Engine, connector_options
+from tests.engines.vllm.without_engine import in_engine
 from tests.support.agent.secured_agent import SecuredAgent
 from tests.support.agent_process import AgentProcess
 from tests.support.cluster.clusters import cluster_of, files_in
@@ -49,7 +50,7 @@ def new_worker(stack, config, planned, **places):
         f"get_{k}_group": lambda n=n: SimpleNamespace(rank_in_group=n) for k, n in places.items()
     }
     with patch.multiple(connector, _kernel_of=lambda *_: "any", **getters):
-        worker.register_kv_caches(planned.tensors)
+        in_engine(worker.register_kv_caches, planned.tensors)
     return worker
 
 
@@ -87,10 +88,12 @@ class Ranks:
             self.workers[worker] = planned, tp, dcp
             if metadata := worker.get_handshake_metadata():
                 self.handshakes[0, tp + pcp * ranks * (context_ranks > 1)] = metadata
-        self.scheduler = KvlaneConnector(config, KVConnectorRole.SCHEDULER, planned.config)
+        self.scheduler = in_engine(
+            KvlaneConnector, config, KVConnectorRole.SCHEDULER, planned.config
+        )
         stack.callback(self.scheduler.shutdown)
         pool = SimpleNamespace(enable_kv_cache_events=False, get_num_free_blocks=lambda: 0)
-        self.scheduler._kv_cache_manager = SimpleNamespace(block_pool=pool, enable_caching=True)
+        self.scheduler.bind_kv_cache_manager(SimpleNamespace(block_pool=pool, enable_caching=True))
         self.scheduler.set_xfer_handshake_metadata_pp_aware(self.handshakes)
         assert self.scheduler._scheduler.held.workers == len(self.workers)
         self.runs = [

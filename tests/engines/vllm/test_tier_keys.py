@@ -14,9 +14,6 @@ from vllm.lora.request import LoRARequest
 from vllm.sampling_params import SamplingParams
 from vllm.v1.request import Request
 
-from host_driver.integrations.vllm.tier.describe import describe_tier
-from host_driver.integrations.vllm.tier.manager import TierSettings
-from kvlane.errors import ConfigError
 from tests.engines.vllm.engines import BLOCK_TOKENS
 from tests.engines.vllm.real_config import changed, config_of, folders_key, tier_key
 from tests.engines.vllm.simulated_steps import TieredEngine
@@ -58,11 +55,6 @@ def test_an_engine_whose_weights_were_replaced_during_its_start_has_its_own_keys
     written_ns = (tmp_path / "model/model.safetensors").stat().st_ctime_ns
     restarted = changed(in_folder, "instance_id", f"{written_ns}_dp1")
     assert folders_key(restarted) == folders_key(restarted)
-
-
-def test_a_tier_that_finds_no_engine_is_refused():
-    with pytest.raises(ConfigError, match="without a VllmConfig"):
-        describe_tier(SimpleNamespace(config=None), 4096, TierSettings(target="nowhere:1"))
 
 
 def test_the_scales_of_a_quantised_cache_are_in_the_key(in_folder, tmp_path):

@@ -8,7 +8,6 @@ import pytest
 import torch
 
 from host_driver.integrations import tensor_checksums
-from host_driver.integrations.callers import is_scheduler_paused, model_getter
 from host_driver.integrations.vllm.keys.weights import Weights
 
 TYPES = [torch.uint8, torch.float8_e4m3fn, torch.bfloat16, torch.float32, torch.int64]
@@ -67,7 +66,6 @@ def test_weights_that_were_packed_anew_are_shared_with_no_engine():
 
 
 def test_weights_out_of_reach_count_as_changed():
-    assert (model_getter(), is_scheduler_paused()) == (None, False)
     unreadable = torch.nn.Linear(2, 2, device="meta")
-    for watched in (Weights(None), Weights(lambda: unreadable)):
-        assert len({b"", watched.change(), watched.change()}) == 3
+    watched = Weights(lambda: unreadable)
+    assert len({b"", watched.change(), watched.change()}) == 3

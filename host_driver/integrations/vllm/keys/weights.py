@@ -15,10 +15,9 @@ _logger = logging.getLogger(__name__)
 class Weights:
     """Compares a model's weights with those of the engine's start."""
 
-    def __init__(self, get_model: Callable[[], Any] | None) -> None:
-        """Without ``get_model``, the weights always count as changed."""
+    def __init__(self, get_model: Callable[[], Any]) -> None:
         self._get_model = get_model
-        self._packed = _packed_layers(get_model()) if get_model else []
+        self._packed = _packed_layers(get_model())
         self._packing = b""
         """Stands for packed weights that were loaded after the start."""
         self._first = self._checksum()
@@ -29,8 +28,6 @@ class Weights:
         return b"" if checksum == self._first else checksum
 
     def _checksum(self) -> bytes:
-        if self._get_model is None:
-            return _unknown("vLLM's model was not found")
         model = self._get_model()
         if (packed := _packed_layers(model)) != self._packed:
             self._packed, self._packing = packed, _unknown("vLLM has packed them anew")

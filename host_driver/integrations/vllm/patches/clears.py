@@ -7,14 +7,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
-from functools import wraps
 from itertools import chain
 from typing import Any
 from weakref import WeakSet
 
 from host_driver.integrations.agent_link import AgentLink
-from host_driver.integrations.callers import nearest_caller
 from host_driver.integrations.generations import Generation, WholeCache
+from host_driver.integrations.private_parts.vllm import VllmPart
 from kvlane.limits import MAX_DOUBTFUL_HITS
 
 _logger = logging.getLogger(__name__)
@@ -61,22 +60,15 @@ class Clears:
         """Empty the prefix cache, and let the ``outdated`` requests add nothing to it."""
         if self._outdated is None:
             self._outdated = WeakSet()
-            for method in "cache_full_blocks", "cache_partial_block":
-                _skip(self._manager.block_pool, method, self._outdated)
+            # On the pool itself: vLLM also caches states when it allocates or frees their blocks.
+            for method in VllmPart.CACHE_FULL, VllmPart.CACHE_PARTIAL:
+                method.wrap(self._cache_unless_outdated, self._manager.block_pool)
         self._outdated.update(outdated)
         self._manager.evict_blocks(set(range(self._manager.block_pool.num_gpu_blocks)))
         _logger.warning("kvlane: the agent's blocks were cleared, so the prefix cache is emptied")
 
-
-def _skip(pool: Any, method: str, requests: WeakSet[Any]) -> None:
-    """Wrap the pool itself: vLLM also caches states when it allocates or frees their blocks."""
-    original = getattr(pool, method)
-
-    @wraps(original)
-    def cache(request: Any, *args: Any, **kwargs: Any) -> Any:
-        return None if request in requests else original(request, *args, **kwargs)
-
-    setattr(pool, method, cache)
+    def _cache_unless_outdated(self, cache: Any, request: Any, *args: Any, **kwargs: Any) -> Any:
+        return None if request in (self._outdated or ()) else cache(request, *args, **kwargs)
 
 
 class DoubtfulBlocks:
@@ -91,29 +83,28 @@ class DoubtfulBlocks:
         self._hits: dict[int, int] = {}
         """The hits of each doubtful block, by its id."""
         self.requests: WeakSet[Any] = WeakSet()
-        allocate = manager.allocate_slots
-
-        @wraps(allocate)
-        def allocate_and_note(
-            request: Any,
-            num_new_tokens: int,
-            num_new_computed_tokens: int = 0,
-            new_computed_blocks: Any = None,
-            *args: Any,
-            **kwargs: Any,
-        ) -> Any:
-            cached = num_new_computed_tokens, new_computed_blocks
-            new = allocate(request, num_new_tokens, *cached, *args, **kwargs)
-            if new is not None and (new_computed_blocks is not None or any(new.blocks)):
-                self._note(request, new_computed_blocks)
-            return new
-
-        manager.allocate_slots = allocate_and_note
+        VllmPart.ALLOCATE.wrap(self._allocate_and_note, manager)
 
     def doubt_all(self, requests: Iterable[Any]) -> None:
         """Doubt every block but vLLM's null block, and the ``requests`` that have blocks."""
         self._hits = dict.fromkeys(range(1, self._manager.block_pool.num_gpu_blocks), 0)
         self.requests.update(requests)
+
+    def _allocate_and_note(
+        self,
+        allocate: Any,
+        request: Any,
+        num_new_tokens: int,
+        num_new_computed_tokens: int = 0,
+        new_computed_blocks: Any = None,
+        *args: Any,
+        **kwargs: Any,
+    ) -> Any:
+        cached = num_new_computed_tokens, new_computed_blocks
+        new = allocate(request, num_new_tokens, *cached, *args, **kwargs)
+        if new is not None and (new_computed_blocks is not None or any(new.blocks)):
+            self._note(request, new_computed_blocks)
+        return new
 
     def _note(self, request: Any, cached: Any) -> None:
         """A block is as doubtful as the request that has got it last."""
@@ -132,35 +123,27 @@ class DoubtfulBlocks:
 
 
 class TierClears:
-    """Resets both of vLLM's caches for the tier. Create this while vLLM creates the tier.
+    """Resets both of vLLM's caches for the tier.
 
     The CPU cache has no gentler way, so running requests are preempted, and compute anew.
     """
 
-    def __init__(self, link: AgentLink) -> None:
+    def __init__(self, link: AgentLink, scheduler: Any) -> None:
         self._told = WholeCache([link.generations]).generation
-        self._generation = self._told()
-        self._scheduler = nearest_caller("SchedulerInterface")
+        self.generation = self._told()
+        """No block in vLLM's caches is from before the clear that has this number."""
+        self._scheduler = scheduler
         self._may_preempt = True
         self.is_resetting = False
         self.has_stepped = True
         """vLLM bears no second reset of its CPU cache before a step."""
-        if self._scheduler is not None:
-            schedule = self._scheduler.schedule
+        VllmPart.SCHEDULE.wrap(self._follow_and_schedule, scheduler)
 
-            @wraps(schedule)
-            def follow_and_schedule(*args: Any, **kwargs: Any) -> Any:
-                if self._told() > self._generation and self._can_reset():
-                    self._reset()
-                self.has_stepped = True
-                return schedule(*args, **kwargs)
-
-            self._scheduler.schedule = follow_and_schedule
-
-    @property
-    def generation(self) -> int:
-        """No block in vLLM's caches is from before the clear that has this number."""
-        return self._told() if self._scheduler is None else self._generation
+    def _follow_and_schedule(self, schedule: Any, *args: Any, **kwargs: Any) -> Any:
+        if self._told() > self.generation and self._can_reset():
+            self._reset()
+        self.has_stepped = True
+        return schedule(*args, **kwargs)
 
     def _can_reset(self) -> bool:
         """A reset fails while a request that does not run has blocks."""
@@ -181,5 +164,5 @@ class TierClears:
             self.is_resetting = False
         self._may_preempt = is_reset  # else requests could be preempted in every step
         if is_reset:
-            self._generation = generation
+            self.generation = generation
             _logger.warning("kvlane: the agent's blocks were cleared, so vLLM's caches are reset")

@@ -1,22 +1,20 @@
-"""Follows the calls with which users control a running engine. vLLM reports none to a connector.
-
-Call each function while vLLM creates its scheduler. Without an engine among the callers, nothing is
-followed.
-"""
+"""Follows the calls with which users control a running engine. vLLM tells a connector none."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import wraps
 from typing import Any
 
-from host_driver.integrations.callers import nearest_caller
+from host_driver.integrations.private_parts.vllm import VllmPart
+from host_driver.integrations.vllm.patches.calling_engine import CallingEngine
 
 _FREQUENT_CALLS = ("flush_aux_output", "release_late_interaction_query_cache")
 """Calls to the workers that vLLM makes while it serves. They change no weights."""
 
 
-def follow_weights(on_doubt: Callable[[], None], on_reset: Callable[[], None]) -> None:
+def follow_weights(
+    engine: CallingEngine, on_doubt: Callable[[], None], on_reset: Callable[[], None]
+) -> None:
     """Report the events after which the weights may have changed.
 
     ``on_doubt`` follows a pause, and a call to the workers such as ``update_weights``. In the
@@ -24,7 +22,7 @@ def follow_weights(on_doubt: Callable[[], None], on_reset: Callable[[], None]) -
     ``on_reset`` follows a reset of vLLM's own cache, also one that failed or left the connector
     out.
     """
-    scheduler, core = nearest_caller("SchedulerInterface"), nearest_caller("EngineCore")
+    scheduler, core = engine.scheduler, engine.core
 
     def before_new_state(pause_state: int) -> None:
         if scheduler.pause_state and not pause_state:
@@ -38,23 +36,20 @@ def follow_weights(on_doubt: Callable[[], None], on_reset: Callable[[], None]) -
         if not scheduler.has_unfinished_requests():
             on_doubt()
 
-    if scheduler is not None:
-        _follow(scheduler, "set_pause_state", before=before_new_state)
-    if core is not None:
-        _follow(core, "collective_rpc", after=after_call)
-        _follow(core, "reset_prefix_cache", after=lambda *_, **__: on_reset())
-        if nearest_caller("InprocClient") is not None:
-            _follow(core, "add_request", before=before_request)
+    _follow(scheduler, VllmPart.SET_PAUSE, before=before_new_state)
+    _follow(core, VllmPart.CALL_WORKERS, after=after_call)
+    _follow(core, VllmPart.RESET, after=lambda *_, **__: on_reset())
+    if engine.is_in_users_process:
+        _follow(core, VllmPart.ADD_REQUEST, before=before_request)
 
 
-def follow_adapters(on_load: Callable[[Any], None]) -> None:
+def follow_adapters(engine: CallingEngine, on_load: Callable[[Any], None]) -> None:
     """Report each ``LoRARequest`` before the workers load it, and again afterwards."""
 
     def report(lora_request: Any) -> None:
         on_load(lora_request)
 
-    if (core := nearest_caller("EngineCore")) is not None:
-        _follow(core, "add_lora", before=report, after=report)
+    _follow(engine.core, VllmPart.ADD_LORA, before=report, after=report)
 
 
 def has_no_used_blocks(pool: Any) -> bool:
@@ -64,16 +59,14 @@ def has_no_used_blocks(pool: Any) -> bool:
 
 def _follow(
     owner: Any,
-    name: str,
+    method: VllmPart,
     *,
     before: Callable[..., None] | None = None,
     after: Callable[..., None] | None = None,
 ) -> None:
     """Wrap one object's method. Both listeners get its arguments, ``after`` also if it raises."""
-    original = getattr(owner, name)
 
-    @wraps(original)  # vLLM decodes a client's arguments by the signature
-    def followed(*args: Any, **kwargs: Any) -> Any:
+    def followed(original: Any, *args: Any, **kwargs: Any) -> Any:
         if before:
             before(*args, **kwargs)
         try:
@@ -82,4 +75,4 @@ def _follow(
             if after:
                 after(*args, **kwargs)
 
-    setattr(owner, name, followed)
+    method.wrap(followed, owner)

@@ -11,7 +11,7 @@ from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 from vllm.distributed.kv_transfer.kv_connector.v1 import multi_connector
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorHandshakeMetadata
 
-from host_driver.integrations.callers import among_callers
+from host_driver.integrations.private_parts.vllm import VllmPart
 from host_driver.integrations.vllm.protocol.plan import Rank
 
 
@@ -28,7 +28,7 @@ class Parents:
     def __init__(self, role: Any, kv_cache_config: Any) -> None:
         self._each = [
             parent
-            for parent in dict.fromkeys(among_callers("MultiConnector"))
+            for parent in dict.fromkeys(VllmPart.MULTI.callers())
             if parent.role == role and parent._kv_cache_config is kv_cache_config
         ]
         self.transfer_configs = [parent._kv_transfer_config for parent in self._each]

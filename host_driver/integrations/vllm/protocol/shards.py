@@ -32,7 +32,7 @@ class Shards(NamedTuple):
 def shards_of(engine: Any, cache: Any, model: Any, tensor_rank: int, context_rank: int) -> Shards:
     """Return a rank's shards. Without its ``model``, only latent caches are known to be equal."""
     ranks = engine.parallel_config.tensor_parallel_size
-    projected = _head_replicas(model) if model is not None else {}
+    projected = _head_replicas(model)
     replicas = []
     for group in cache.kv_cache_groups:
         layers = specs_by_layer(group).items()

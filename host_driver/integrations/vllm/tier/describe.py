@@ -10,7 +10,6 @@ from typing import Any
 import vllm
 from vllm import platforms
 
-from host_driver.integrations.callers import callers_config
 from host_driver.integrations.downloads import CONFIG_FILE
 from host_driver.integrations.engine_pipeline import quantiser_of
 from host_driver.integrations.given_settings import EngineSettings
@@ -55,15 +54,16 @@ _WHOLE_BLOCK_TOKENS = 64
 """The kernels of some GPUs cut a longer block into pieces."""
 
 
-def describe_tier(offloading_spec: Any, row_bytes: int, settings: EngineSettings) -> Namespace:
-    """Describe the rows of vLLM's CPU cache; call this while vLLM creates the tier."""
+def describe_tier(
+    engine: Any, cache: Any, offloading_spec: Any, row_bytes: int, settings: EngineSettings
+) -> Namespace:
+    """Describe the rows of vLLM's CPU cache."""
     if step := quantiser_of(settings.driver.pipeline):
         raise ConfigError(
             f"{step} cannot quantise the tier's blocks, which may hold states and padding; "
             f"remove it from pipeline, or use the connector"
         )
-    config, engine = offloading_spec.config, callers_config("VllmConfig")
-    groups = callers_config("KVCacheConfig").kv_cache_groups
+    config, groups = offloading_spec.config, cache.kv_cache_groups
     specs = [spec for group in groups for spec in specs_by_layer(group).values()]
     require_causal(specs)
     model, named = engine.model_config, settings.weights_version

@@ -5,25 +5,24 @@ It calls the workers through the engine's executor, and waits for their checksum
 
 from __future__ import annotations
 
-from host_driver.integrations.callers import nearest_caller
 from host_driver.integrations.folder_name import FolderName
-from host_driver.integrations.vllm.keys.epoch import Epoch, private_epoch
+from host_driver.integrations.vllm.keys.epoch import Epoch
 from host_driver.integrations.vllm.keys.weights import change_in
+from host_driver.integrations.vllm.patches.calling_engine import CallingEngine
 from host_driver.integrations.vllm.patches.control_calls import follow_weights, has_no_used_blocks
 from host_driver.integrations.vllm.protocol.plan import WeightsReport
 
 
 class TierEpoch:
-    """The epoch of a tier. Create this while vLLM creates the tier."""
+    """The epoch of a tier."""
 
-    def __init__(self, folder_name: FolderName) -> None:
+    def __init__(self, engine: CallingEngine, folder_name: FolderName) -> None:
         self._folder_name = folder_name
-        self._scheduler = nearest_caller("SchedulerInterface")
-        self._core = nearest_caller("EngineCore")
+        self._scheduler, self._core = engine.scheduler, engine.core
         self._epoch = Epoch(workers=1)
         self._is_wanted = False
         # A reset of the GPU's cache alone leaves the former blocks in vLLM's CPU cache.
-        follow_weights(self._epoch.doubt, self._epoch.doubt)
+        follow_weights(engine, self._epoch.doubt, self._epoch.doubt)
         self._change()
 
     @property
@@ -44,7 +43,7 @@ class TierEpoch:
     def reset(self) -> None:
         """Follow a reset of vLLM's CPU cache."""
         scheduler = self._scheduler
-        if scheduler and has_no_used_blocks(scheduler.kv_cache_manager.block_pool):
+        if has_no_used_blocks(scheduler.kv_cache_manager.block_pool):
             self._epoch.reset(hides=not scheduler.pause_state)
         else:
             self._epoch.make_private()
@@ -62,7 +61,5 @@ class TierEpoch:
 
     def _change(self) -> bytes:
         """Join the workers' checksums; the result is empty for the weights of the start."""
-        if self._core is None:
-            return private_epoch()
         changes: list[bytes] = self._core.model_executor.collective_rpc(change_in)
         return repr(changes).encode() if any(changes) else b""

@@ -13,12 +13,13 @@ from vllm.v1.kv_offload.base import LookupResult, Medium, OffloadingEvent
 from vllm.v1.kv_offload.tiering import base
 
 from host_driver.integrations.agent_link import AgentLink
-from host_driver.integrations.callers import callers_config
 from host_driver.integrations.engine_pipeline import engine_root
 from host_driver.integrations.given_settings import EngineSettings
 from host_driver.integrations.naming import of_tenant
+from host_driver.integrations.private_parts.vllm import VllmPart
 from host_driver.integrations.releases import VLLM
 from host_driver.integrations.vllm.keys.model_identity import folder_name_of
+from host_driver.integrations.vllm.patches.calling_engine import CallingEngine
 from host_driver.integrations.vllm.patches.clears import TierClears
 from host_driver.integrations.vllm.tier.describe import describe_tier
 from host_driver.integrations.vllm.tier.epoch import TierEpoch
@@ -60,15 +61,17 @@ class KvlaneTier(base.SecondaryTierManager):
 
         vLLM passes its CPU cache as ``primary_kv_view``, and from 0.36 on within ``parent_ctx``.
         """
+        VllmPart.check_all()
         for_base = {name: given.pop(name) for name in _FOR_BASE if name in given}
         super().__init__(offloading_spec, parent_ctx or primary_kv_view, tier_type, **for_base)
         rows = parent_ctx.kv_view if parent_ctx else primary_kv_view
         settings, events = TierSettings.from_mapping(given), offloading_spec.kv_events_config
-        namespace = describe_tier(offloading_spec, self.block_size_bytes, settings)
-        engine = callers_config("VllmConfig")
-        floats = row_layouts(engine, callers_config("KVCacheConfig"), offloading_spec.config)
-        self._requests = TierRequests()
-        self._epoch = TierEpoch(folder_name_of(engine, settings.weights_version))
+        caller = CallingEngine()
+        engine, cache = caller.scheduler.vllm_config, caller.scheduler.kv_cache_config
+        namespace = describe_tier(engine, cache, offloading_spec, self.block_size_bytes, settings)
+        floats = row_layouts(engine, cache, offloading_spec.config)
+        self._requests = TierRequests(caller.scheduler)
+        self._epoch = TierEpoch(caller, folder_name_of(engine, settings.weights_version))
         salt, driver = settings.salt.encode(), settings.driver
         if events.enable_kv_cache_events and not events.self_describing_kv_events:
             _logger.warning("kvlane: routers need tokens in events; set self_describing_kv_events")
@@ -79,7 +82,7 @@ class KvlaneTier(base.SecondaryTierManager):
             config=driver,
             deadline_ms=settings.deadline_ms,
         )
-        self._clears = TierClears(link)
+        self._clears = TierClears(link, caller.scheduler)
         self._jobs = TierJobs(
             link,
             engine_root(namespace, salt, driver.pipeline),
@@ -105,6 +108,7 @@ class KvlaneTier(base.SecondaryTierManager):
 
     def on_schedule_end(self, context: Any) -> None:
         """Send this step's lookups together. A preempted request is looked up anew."""
+        self._requests.judge_new()
         self._epoch.settle()
         self._follow_epoch()
         self._jobs.lookups.forget([*context.new_req_ids, *context.preempted_req_ids])

@@ -1,0 +1,1 @@
+"""All that kvlane relies on in an engine beyond its public hooks: a table for each engine."""
