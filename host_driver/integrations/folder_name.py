@@ -22,6 +22,7 @@ from host_driver.integrations.downloads import has_replaced_weights, shaping_fil
 from host_driver.integrations.file_digests import (
     digests_of,
     has_reliable_times,
+    hash_file,
     record_once,
     remembered,
 )
@@ -32,6 +33,8 @@ from host_driver.integrations.write_watch import WriteWatch
 BY_FILES = "files"
 """A namespace's version of the weights, if the folders' name is in each key."""
 _NAME_BYTES = 16
+_SAMPLES = 512
+_SAMPLE_BYTES = 4096
 _START_WAIT_S = 5.0
 """The wait for the name, so that a small or remembered model shares from its first request."""
 
@@ -104,6 +107,23 @@ class FolderName:
             and (not note or blob not in note.stamps or note.proves(blob, record, began_ns))
             for blob, record in digests_of(weight_blobs(download), began_ns).items()
         )
+
+
+def sample_of(folder: Path) -> str:
+    """Hash a model's small files, and places all over its weights. That is quick at any size.
+
+    It gives the fine-tunes of a model a namespace each, but only ``FolderName`` proves equality.
+    """
+    weights, hasher = weight_files(folder), blake2b(digest_size=_NAME_BYTES)
+    for path in sorted(shaping_files(folder)):
+        with suppress(OSError):  # an engine needs no file that it cannot read
+            hasher.update(hash_file(path).encode())
+    for path in weights:
+        with suppress(OSError), path.open("rb", buffering=0) as file:
+            nbytes, count = path.stat().st_size, max(_SAMPLES // len(weights), 2)
+            for number in range(count):
+                hasher.update(os.pread(file.fileno(), _SAMPLE_BYTES, nbytes * number // count))
+    return hasher.hexdigest()
 
 
 def note_before_load(

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from host_driver.integrations.amd_fp8 import has_fnuz
+from host_driver.integrations.amd_gpus import has_fnuz
 from host_driver.integrations.nonfinite import (
     PLAIN_FP8_MULTIPLE,
     AmbiguousLayout,

@@ -9,6 +9,7 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from host_driver.integrations.amd_gpus import amd_generation
 from host_driver.integrations.key_batches import adopted_keys
 from kvlane.capsule import KeyArray
 from kvlane.customers import customer_id, mark_keys
@@ -56,19 +57,20 @@ class KeyMaker:
 
         With a ``tenant``, which may be empty, each key carries the customer of its salt.
         """
-        self._root, self._tenant = root, tenant
+        self._root, self._tenant, self._gpu = root, tenant, amd_generation()
         self._usual_types = {*_USUAL_TYPES, kv_dtype}
         self._types: dict[tuple[str, int], str] = {}
-        """The end of the scope of each model and group: its element types, if any is unusual."""
+        """The end of the scope of each model and group: unusual element types, and the GPU."""
         self._roots: dict[str, bytes] = {}
         """The root key of each combination of model, group, salt, hash length and types."""
         adopted_keys(root, np.zeros((1, _RANK_BYTES), np.uint8))  # compiled now, not in a lookup
 
     def learn_types(self, model: str, group: int, dtypes: Sequence[Any]) -> None:
-        """Note a group's element types, which LMCache's keys omit."""
+        """Note a group's element types, which LMCache's keys omit. Raw bytes depend on the GPU."""
         names = [str(dtype).removeprefix("torch.") for dtype in dtypes]
         is_usual = self._usual_types.issuperset(names)
-        self._types[model, group] = "" if is_usual else "@" + ",".join(names)
+        gpu = self._gpu if "uint8" in names else ""
+        self._types[model, group] = "" if is_usual and not gpu else "@" + ",".join(names) + gpu
 
     def keys_of(self, objects: Sequence[ObjectKey]) -> KeyArray:
         """Return a block key for each object key; ``objects`` must not be empty."""

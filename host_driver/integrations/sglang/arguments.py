@@ -11,8 +11,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Any
 
-import torch
-
+from host_driver.integrations.amd_gpus import amd_generation
 from host_driver.integrations.downloads import CONFIG_FILE, model_folder
 from host_driver.integrations.folder_name import BY_FILES
 from host_driver.integrations.naming import weight_files
@@ -159,8 +158,8 @@ def unusual_arguments(*, has_raw_bytes: bool) -> str:
         variable = getattr(envs, name, None)
         if variable is not None and variable.get() != variable.default:
             unusual[name] = variable.get()
-    if has_raw_bytes and torch.version.hip:  # AMD's generations differ in FP8 and in index layouts
-        unusual["gpu"] = torch.cuda.get_device_properties().gcnArchName
+    if has_raw_bytes:
+        unusual["gpu"] = amd_generation()
     unusual = {name: value for name, value in unusual.items() if value not in (None, "")}
     if not unusual:
         return ""

@@ -6,12 +6,14 @@ arguments are read from the server that runs in this process.
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import torch
 
 from host_driver.integrations.engine_pipeline import quantiser_of
-from host_driver.integrations.naming import within_limit
+from host_driver.integrations.folder_name import BY_FILES, sample_of
+from host_driver.integrations.naming import weight_files, within_limit
 from host_driver.integrations.releases import SGLANG
 from host_driver.integrations.sglang.arguments import argument, unusual_arguments
 from host_driver.integrations.sglang.settings import HiCacheSettings
@@ -36,7 +38,7 @@ def describe_pool(
     is_shared = has_equal_ranks(config) and not _is_split(pool, group)
     tensor = (0, 1) if is_shared else (config.tp_rank, config.tp_size)
     return Namespace(
-        model=config.model_name,
+        model=_model_name(config),
         weights_version=_weights_version(pool, settings),
         kv_dtype=f"{str(pool.dtype).removeprefix('torch.')} {_element_type(pool, settings)}",
         layout=_layout(config, pool, part_bytes),
@@ -82,6 +84,15 @@ def require_like_first_pool(first: Namespace, further: Namespace, pipeline: str)
             f"the pool {further.group} does not hold attention heads of the first pool's type and "
             f"size, so {step} cannot quantise it; remove {step} from pipeline"
         )
+
+
+def _model_name(config: Any) -> str:
+    """Return SGLang's name of model and format. A sample of the files replaces a folder's path."""
+    path, served = str(argument("model_path")), argument("served_model_name")
+    is_by_path = served in (None, path) and config.model_name.startswith(path)
+    if not is_by_path or not weight_files(Path(path)):
+        return str(config.model_name)
+    return f"{BY_FILES} {sample_of(Path(path))}{config.model_name.removeprefix(path)}"
 
 
 def _layout(config: Any, pool: Any, part_bytes: tuple[int, ...]) -> str:

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from host_driver.integrations.amd_fp8 import has_fnuz
+from host_driver.integrations.amd_gpus import has_fnuz
 from host_driver.integrations.nonfinite import (
     PLAIN_FP8_MULTIPLE,
     AmbiguousLayout,

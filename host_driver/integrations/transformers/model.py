@@ -116,7 +116,7 @@ def describe_model(
         raise ConfigError(f"kvlane keeps caches of {listed}, not of {form.dtype}")
     described = Namespace(
         model=f"{config.model_type} {_digest(config_fields(config))}",
-        weights_version=weights_version or _weights_digest(tensors_in(model)),
+        weights_version=weights_version or _whole_weights_digest(model),
         kv_dtype=str(form.dtype).removeprefix("torch."),
         layout=_LAYOUT,
         block_tokens=block_tokens,
@@ -187,6 +187,17 @@ def _adapters_digest(model: Any) -> str:
 def _digest(told: dict[str, Any]) -> str:
     text = json.dumps(told, sort_keys=True, default=str)
     return blake2b(text.encode(), digest_size=_DIGEST_BYTES).hexdigest()
+
+
+def _whole_weights_digest(model: Any) -> str:
+    tensors = list(tensors_in(model))
+    has_shards = any(hasattr(each, "device_mesh") for each in model.parameters())
+    if has_shards or getattr(model.config, "distributed_config", None):
+        raise ConfigError(
+            "other processes hold a part of this model's weights, which kvlane cannot check; give "
+            "weights_version to name the weights"
+        )
+    return _weights_digest(tensors)
 
 
 def _weights_digest(tensors: Iterable[tuple[str, Any]]) -> str:

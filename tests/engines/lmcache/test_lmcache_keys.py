@@ -12,6 +12,7 @@ import torch
 from lmcache.v1.distributed import api
 from lmcache.v1.memory_management import MemoryObjMetadata
 
+from host_driver.integrations.lmcache import object_keys as keys_module
 from kvlane.errors import ConfigError
 from tests.engines.lmcache.adapters import Adapter, object_keys
 from tests.support.waiting import wait_until
@@ -103,6 +104,19 @@ def test_types_of_one_size_do_not_share_objects(
     assert reader.look_up(keys, theirs) == []
     assert reader.look_up(keys, ours) == [0, 1]
     assert reader.load(keys, holding(reader.objects(2), ours)) == [0, 1]
+
+
+@pytest.mark.parametrize(("dtype", "kinds"), [(torch.uint8, 3), (torch.bfloat16, 1)], ids=str)
+def test_amds_generations_share_no_raw_bytes(
+    monkeypatch: pytest.MonkeyPatch, dtype: torch.dtype, kinds: int
+) -> None:
+    (key,), made = object_keys(1), set()
+    for generation in ("", "gfx942", "gfx950"):
+        monkeypatch.setattr(keys_module, "amd_generation", generation.__str__)
+        maker = keys_module.KeyMaker(bytes(32), "fp8_e4m3")
+        maker.learn_types(key.model_name, key.object_group_id, [dtype])
+        made.add(maker.keys_of([key]).tobytes())
+    assert len(made) == kinds
 
 
 def test_serialised_objects_keep_the_type_that_the_lookup_named(

@@ -219,6 +219,22 @@ def test_files_that_change_under_one_path_change_the_key(
     assert keys[1] != keys[0] == keys[2]
 
 
+def test_a_folders_name_is_not_in_the_key(
+    agent: EmulatedAgent, server: Any, tmp_path: Path
+) -> None:
+    keys, names = [], []
+    for name, weights in (("first", "equal"), ("second", "equal"), ("tuned", "other")):
+        (folder := tmp_path / name).mkdir()
+        (folder / "model.safetensors").write_text(weights)
+        server(model_path=str(folder), served_model_name=str(folder))
+        with closing(attach(agent.control, host_pool(), model_name=f"{folder}-bf16")) as storage:
+            keys.append(key_of(storage))
+            names.append(storage._pools["kv"].namespace.model)
+    assert keys[0] == keys[1] != keys[2]
+    assert names[0] == names[1] != names[2]
+    assert names[0].endswith("-bf16")
+
+
 def test_pages_are_stored_once_the_folder_is_hashed(
     agent: EmulatedAgent, server: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -244,8 +260,9 @@ def test_amds_generations_do_not_share_a_quantised_cache(monkeypatch: pytest.Mon
     digests = {digest(has_raw_bytes=True)}
     gpu = SimpleNamespace()
     monkeypatch.setattr(torch.version, "hip", "7.0")
-    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda: gpu)
-    for name in ("gfx942", "gfx950"):
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: gpu)
+    for name in ("gfx942:xnack-", "gfx942:xnack+", "gfx950"):
         gpu.gcnArchName = name
         digests.add(digest(has_raw_bytes=True))
     assert len(digests) == 3

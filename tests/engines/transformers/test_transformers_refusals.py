@@ -6,10 +6,12 @@ import importlib
 import re
 import sys
 from importlib.metadata import version
+from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
+from torch.distributed.tensor import Shard, distribute_tensor, init_device_mesh
 from transformers import (
     DynamicCache,
     EncoderDecoderCache,
@@ -125,3 +127,17 @@ def test_a_release_without_what_kvlane_reads_is_refused_by_name(
     refused = rf"transformers {re.escape(version('transformers'))} .*DynamicLayer.*5\.27\.1"
     with pytest.raises(ConfigError, match=refused):
         importlib.import_module(describe_model.__module__)
+
+
+def test_a_model_whose_weights_lie_in_several_processes_needs_a_version(tmp_path: Path) -> None:
+    model = LlamaForCausalLM(LlamaConfig(**SIZES))
+    torch.distributed.init_process_group("gloo", f"file://{tmp_path}/ranks", rank=0, world_size=1)
+    try:
+        mlp = model.model.layers[0].mlp.up_proj
+        mesh = init_device_mesh("cpu", (1,))
+        mlp.weight = torch.nn.Parameter(distribute_tensor(mlp.weight.detach(), mesh, [Shard(0)]))
+        with pytest.raises(ConfigError, match=r"other processes hold a part.*weights_version"):
+            describe_model(model, "", 16)
+        assert describe_model(model, "1", 16)[0].weights_version == "1"
+    finally:
+        torch.distributed.destroy_process_group()

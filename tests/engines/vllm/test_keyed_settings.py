@@ -219,7 +219,7 @@ def test_other_weights_under_one_name_change_the_key(model, equipped, tmp_path, 
     def key_after_start(config):
         return key(config), folders_key(changed(config, "instance_id", str(time.time_ns())))
 
-    folder = shutil.copytree(model, tmp_path / model.name)
+    folder = shutil.copytree(model, tmp_path / "renamed")
     moved = changed(equipped, f"{part}.model", str(folder))
     assert key_after_start(moved) == key_after_start(equipped)
     weights = folder / "model.safetensors"

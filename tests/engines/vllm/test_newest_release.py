@@ -17,6 +17,7 @@ WITHOUT_KERNELS = (
     "test_busy_steps.py",
     "test_cacheable_requests.py",
     "test_cleared_engines.py",
+    "test_device_keys.py",
     "test_engine_events.py",
     "test_float_layouts.py",
     "test_judged_fields.py",

@@ -36,8 +36,8 @@ def in_folder(plain, tmp_path):
 
 def test_a_local_models_namespace_is_stable(in_folder, monkeypatch):
     monkeypatch.setattr("vllm.__version__", "1")
-    assert tier_key(in_folder).name == "vllm-tier model b74aa601"
-    assert tier_key(in_folder, weights_version="1").name == "vllm-tier model 6625d667"
+    assert tier_key(in_folder).name == "vllm-tier llama 78987d58"
+    assert tier_key(in_folder, weights_version="1").name == "vllm-tier llama f4054d25"
 
 
 def test_a_named_hub_model_has_the_key_of_earlier_releases(plain, monkeypatch):

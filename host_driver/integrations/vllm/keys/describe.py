@@ -11,6 +11,7 @@ from typing import Any
 
 from host_driver.integrations.engine_pipeline import quantiser_of
 from host_driver.integrations.naming import named_by_content
+from host_driver.integrations.vllm.keys.device import device_departures
 from host_driver.integrations.vllm.keys.model_identity import (
     configuration_of,
     departures_of,
@@ -60,6 +61,7 @@ def describe_rank(  # noqa: PLR0913 - each is known in another place
     weights = weights_of(model, settings.weights_version, settings.OPTION)
     departures = {
         **departures_of(engine, settings.weights_version, settings.OPTION),
+        **device_departures(engine, attention, layer_forms.backends_of(engine)),
         **layer_forms.unequal_layers(engine, groups, cache),
         **layer_forms.cache_scales(engine, cache),
         **layer_forms.kernel_blocks(tensors or {}, cache, splits_heads=settings.split_heads),

@@ -21,6 +21,7 @@ from host_driver.integrations.folder_name import (
     FolderName,
     note_before_load,
     record_shaping_files,
+    sample_of,
 )
 from host_driver.integrations.naming import weight_files
 from host_driver.integrations.vllm.keys.keyed_settings import (
@@ -45,17 +46,26 @@ _SNAPSHOT = re.compile(r"/models--(?P<name>[^/]+)/snapshots/(?P<commit>[0-9a-f]{
 def name_of(model: Any, named: str = "") -> str:
     """Return the name of a ``ModelConfig``'s model, which is the same on all hosts.
 
-    Where the weights are ``named``, a download keeps its folder's name, which is its commit.
+    A download whose weights are ``named`` has the name of its commit. A local model has that of
+    its type, because its files tell it apart. Without files of weights, only the served name does.
     """
-    if not named and (snapshot := _SNAPSHOT.search(model.model)):
-        return snapshot["name"].replace("--", "/")
-    return Path(model.model).name if Path(model.model).exists() else str(model.model)
+    if snapshot := _SNAPSHOT.search(model.model):
+        return snapshot["commit"] if named else snapshot["name"].replace("--", "/")
+    if _version_of(model) == BY_FILES:
+        return str(getattr(model.hf_config, "model_type", "") or BY_FILES)
+    if not Path(model.model).exists():
+        return str(model.model)
+    served = getattr(model, "served_model_name", None)
+    return Path(model.model).name if served in (None, model.model) else str(served)
 
 
 def weights_of(model: Any, named: str, option: str) -> str:
     """Return ``named``, or else a version of the weights; ``option`` is where users name one."""
-    if weights := named or _version_of(model):
-        return weights
+    version = _version_of(model)
+    if version == BY_FILES:
+        return f"{named or version} {sample_of(Path(model.model))}"
+    if named or version:
+        return named or version
     raise _unknown_version(f"of {model.model}", option)
 
 
@@ -115,11 +125,20 @@ def _folder_of(model: Any) -> Path:
 
 def configuration_of(model: Any) -> str:
     """Return the model's configuration, with its overrides, as a text."""
-    configuration = {k: v for k, v in model.hf_config.to_dict().items() if k not in _IGNORED_FIELDS}
+    configuration = _identifying(model.hf_config.to_dict())
     # vLLM's image hash covers the request's processor options, but not the engine's.
     images = getattr(getattr(model, "multimodal_config", None), "mm_processor_kwargs", None)
     told = json.dumps([configuration, images], sort_keys=True, default=str)
     return told + str(model.max_model_len) if depends_on_length(told) else told
+
+
+def _identifying(configuration: dict[str, Any]) -> dict[str, Any]:
+    """Leave out the ignored fields, also of inner configurations such as a draft's."""
+    return {
+        name: _identifying(value) if isinstance(value, dict) else value
+        for name, value in configuration.items()
+        if name not in _IGNORED_FIELDS
+    }
 
 
 def depends_on_length(configuration: str) -> bool:

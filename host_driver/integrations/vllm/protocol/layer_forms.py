@@ -117,11 +117,19 @@ def _is_by_token(tensor: Any, splits_heads: bool) -> bool:
     return bool(splits_heads or tensor.shape[1] == 1 or tensor.stride()[1] < tensor.stride()[2])
 
 
+def backends_of(engine: Any) -> set[str]:
+    """Return the names of all layers' attention backends."""
+    return set(map(_backend_of, _layers_of(engine).values()))
+
+
+def _backend_of(layer: Any) -> str:
+    return str(layer.get_attn_backend().get_name()) if hasattr(layer, "get_attn_backend") else ""
+
+
 def _layers_of(engine: Any) -> Mapping[str, Any]:
     return getattr(getattr(engine, "compilation_config", None), "static_forward_context", {})
 
 
 def _form_of(spec: Any, layer: Any) -> list[str]:
-    backend = layer.get_attn_backend().get_name() if hasattr(layer, "get_attn_backend") else ""
-    kernel = [backend, str(getattr(layer, "isa", ""))]
+    kernel = [_backend_of(layer), str(getattr(layer, "isa", ""))]
     return kernel + [str(getattr(spec, name, None)) for name in KEYED_OF_SPEC]

@@ -14,6 +14,7 @@ from host_driver.integrations.downloads import CONFIG_FILE
 from host_driver.integrations.engine_pipeline import quantiser_of
 from host_driver.integrations.given_settings import EngineSettings
 from host_driver.integrations.naming import named_by_content, scales_digest
+from host_driver.integrations.vllm.keys.device import device_departures
 from host_driver.integrations.vllm.keys.keyed_settings import (
     Defaults,
     changed_fields,
@@ -73,7 +74,8 @@ def describe_tier(
         **changed_variables(VARIABLES_FOR_TIER),
         **_model_departures(engine),
         **_cache_departures(engine, config, specs),
-        **_device_departures(engine, config),
+        **device_departures(engine, specs, backends=None),
+        **_kernel_departures(engine, config),
     }
     described = Namespace(
         model=name_of(model, named),
@@ -131,8 +133,8 @@ def _cache_departures(engine: Any, config: Any, specs: list[Any]) -> dict[str, A
     return departures
 
 
-def _device_departures(engine: Any, config: Any) -> dict[str, Any]:
-    """Return the kind of device, where the kernel that vLLM picks for it orders a block."""
+def _kernel_departures(engine: Any, config: Any) -> dict[str, Any]:
+    """Return the kind of device, where the unseen kernel that vLLM picks for it orders a block."""
     platform = platforms.current_platform
     if platform.is_cpu():
         return {}

@@ -129,12 +129,44 @@ def test_an_ordinary_namespace_is_that_of_earlier_releases(specs, settings, fiel
     assert describe(made, cache(*specs), settings).name == f"vllm somebody/model {digest}"
 
 
-def test_a_local_models_namespace_is_stable(tmp_path) -> None:
-    (folder := tmp_path / "model").mkdir()
-    (folder / "model.safetensors").write_text("weights")
+def in_folder(folder, files: dict[str, bytes], served: str = "") -> Any:
+    folder.mkdir()
+    for name, content in files.items():
+        (folder / name).write_bytes(content)
     made = engine()
+    inner = {"_name_or_path": str(folder)}
+    made.model_config.hf_config = ModelConfig(model_type="llama", text_config=inner)
     made.model_config.model = str(folder)
-    assert describe(made, cache()).name == "vllm model 40fc99f5"
+    made.model_config.served_model_name = served or str(folder)
+    return made
+
+
+@pytest.mark.parametrize("name", ["model", "Llama-3"])
+@pytest.mark.parametrize(("named", "digest"), [("", "367e8342"), ("1", "c7e139b4")])
+def test_a_local_models_namespace_is_stable_in_any_folder(tmp_path, name, named, digest) -> None:
+    made = in_folder(tmp_path / name, {"model.safetensors": b"weights"})
+    assert describe(made, cache(), {"weights_version": named}).name == f"vllm llama {digest}"
+
+
+@pytest.mark.parametrize("named", ["", "1"])
+def test_fine_tunes_have_a_namespace_each_even_under_one_version(tmp_path, named) -> None:
+    base = bytes(1 << 22)
+    tuned = base[: 3 << 20] + b"x" * (1 << 13) + base[(3 << 20) + (1 << 13) :]
+    models = [
+        {"model.safetensors": base},
+        {"model.safetensors": tuned},
+        {"model.safetensors": base, "modeling.py": b"code"},
+    ]
+    engines = [in_folder(tmp_path / str(at), files, "same") for at, files in enumerate(models)]
+    names = {describe(each, cache(), {"weights_version": named}).name for each in engines}
+    assert len(names) == len(models)
+
+
+def test_the_served_name_tells_folders_without_weights_apart(tmp_path) -> None:
+    served = {"a": "", "b": "", "c": "org/first", "d": "org/first", "e": "org/second"}
+    engines = [in_folder(tmp_path / folder, {}, name) for folder, name in served.items()]
+    models = [describe(each, cache(), {"weights_version": "1"}).model for each in engines]
+    assert models == ["a", "b", "org/first", "org/first", "org/second"]
 
 
 def test_hybrids_with_other_groups_share_nothing() -> None:
