@@ -11,6 +11,7 @@ _LINEAR = "vllm.model_executor.layers.linear"
 _MANAGER = "vllm.v1.core.kv_cache_manager"
 _MULTI = "vllm.distributed.kv_transfer.kv_connector.v1.multi_connector"
 _POOL = "vllm.v1.core.block_pool"
+_RENDERER = "vllm.renderers.online_renderer"
 _SCHEDULER = "vllm.v1.core.sched.interface"
 _WORKER = "vllm.v1.worker.worker_base"
 
@@ -39,6 +40,7 @@ class VllmPart(Part):
     CACHE_PARTIAL = _POOL, "BlockPool.cache_partial_block", "to keep cleared blocks out"
     CONFIGURE = "vllm.engine.arg_utils", "EngineArgs.create_engine_config", "to note the files"
     LOAD_PLUGINS = "vllm.plugins", "load_general_plugins", "to note the files in each process"
+    OPEN_EMBEDDINGS = _CONFIG, "VllmConfig._resolve_mm_embedding_inputs", "to keep them closed"
 
     # Names with an underscore.
     CACHE_CONFIG = _CONNECTOR, "KVConnectorBase_V1._kv_cache_config", "to find its own parents"
@@ -51,3 +53,12 @@ class VllmPart(Part):
     # Attributes that are read with a default, which would hide a new name.
     HEAD_REPLICAS = _LINEAR, "QKVParallelLinear.num_kv_head_replicas", "to store equal heads once"
     INSTANCE_ID = _CONFIG, "VllmConfig.instance_id", "to know when the engine began"
+
+
+BEFORE_NEW_PARTS = "0.32.", "0.33.", "0.34.", "0.35."
+
+
+class NewVllmPart(Part):
+    """Parts that the releases above may lack. The plugin checks them when it configures kvlane."""
+
+    CACHES = _RENDERER, "_OFFLOAD_ONLY_CONNECTORS", "to keep clients from skipping chat templates"

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable, Mapping
+from copy import copy
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -18,8 +18,6 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     SupportsHMA,
 )
 from vllm.distributed.parallel_state import get_dcp_group, get_pcp_group, get_pp_group, get_tp_group
-from vllm.utils.hashing import get_hash_fn_by_name
-from vllm.v1.core.kv_cache_utils import resolve_none_hash_seed
 from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from host_driver.integrations.agent_link import AgentLink
@@ -43,6 +41,11 @@ from host_driver.integrations.vllm.patches.control_calls import (
     has_no_used_blocks,
 )
 from host_driver.integrations.vllm.patches.siblings import Parents, register_by_name
+from host_driver.integrations.vllm.protocol import refusals
+from host_driver.integrations.vllm.protocol.connectors import (
+    have_lost_blocks_computed,
+    only_kvlane_consumes,
+)
 from host_driver.integrations.vllm.protocol.groups import groups_of
 from host_driver.integrations.vllm.protocol.messages import (
     EndedSaves,
@@ -72,11 +75,8 @@ from host_driver.integrations.vllm.worker.paged_cache import PagedCache
 from host_driver.integrations.vllm.worker.side import WorkerSide
 from kvlane.codecs.cache_layout import CacheLayout
 from kvlane.codecs.steps import needs_tables
-from kvlane.errors import ConfigError
 from kvlane.keys import adopted_key
 from kvlane.namespace import Namespace
-
-_logger = logging.getLogger(__name__)
 
 
 @VLLM.complete
@@ -106,18 +106,21 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         self._unreported_name: FolderName | None = None
         self._reports: list[WeightsReport] = []
         self._gauges: dict[str, float] = {}
+        refusals.require_layers_in_each_group(kv_cache_config)
         self._groups = groups_of(vllm_config, kv_cache_config)
-        _require_stable_hashes(vllm_config.cache_config.prefix_caching_hash_algo)
         self._parents = Parents(role, kv_cache_config)
         self._parents.separate_handshakes()
-        *_, outermost = transfer, *self._parents.transfer_configs
-        _have_lost_blocks_computed(outermost)
         if self._parents.have_other_children:
             self._settings.load_whole_blocks("another connector could save a block that is missing")
         if not self._groups.is_plain:
             self._settings.load_whole_blocks("only a waiting request of this model can fail a load")
+        whole = copy(vllm_config)  # a MultiConnector's child gets only its own transfer config
+        *_, whole.kv_transfer_config = transfer, *self._parents.transfer_configs
+        refusals.refuse(whole, refusals.FOR_ALL, refusals.FOR_CONNECTOR)
         if self._settings.by_layer:
-            _require_steps_in_turn(vllm_config)
+            refusals.refuse(whole, refusals.FOR_BY_LAYER)
+        have_lost_blocks_computed(whole.kv_transfer_config)
+        self._is_only_consumer = only_kvlane_consumes(vars(whole.kv_transfer_config))
         if role == KVConnectorRole.SCHEDULER:
             self._engine = CallingEngine()
             follow_weights(self._engine, self._doubt_weights, self._follow_own_reset)
@@ -132,6 +135,11 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
     def requires_kv_delivery(self) -> bool:
         """False: a block that was not saved is computed again."""
         return False
+
+    @property
+    def has_unordered_loads(self) -> bool:
+        """True in every role, since each loads. vLLM 0.36 then frees blocks after their step."""
+        return True
 
     @property
     def supports_transfer_polling(self) -> bool:
@@ -282,7 +290,6 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
             customers_of=tenant,
         )
         duties = Duties(
-            loads=transfer.is_kv_consumer,
             saves=transfer.is_kv_producer,
             uncertain=UncertainBlocks(manager.evict_blocks) if settings.by_layer else None,
             siblings=SiblingLoads(manager.evict_blocks) if has_siblings else None,
@@ -333,12 +340,14 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
     @VLLM.fitting()
     def on_new_request(self, request: Any) -> None:
         """Start the request's lookup early."""
+        if self._is_only_consumer and isinstance(request.kv_transfer_params, dict):
+            # vLLM 0.36 would let any client shift the positions of KV that others reuse.
+            request.kv_transfer_params.pop("mrope_position_delta", None)
         self._scheduling().add(request)
 
     def may_load_async(self, request: Any) -> bool:  # noqa: ARG002
         """Whether a request may load while the batch is full, as vLLM 0.36 lets it."""
-        is_consumer = self._vllm_config.kv_transfer_config.is_kv_consumer
-        return bool(is_consumer) and not self._settings.by_layer
+        return not self._settings.by_layer
 
     @VLLM.fitting()
     def get_num_new_matched_tokens(
@@ -525,31 +534,3 @@ def _kernel_of(vllm_config: Any, layer_name: str) -> str:
     """Name the attention backend. On a CPU, each instruction set has its own byte order."""
     layer = vllm_config.compilation_config.static_forward_context[layer_name]
     return f"{layer.get_attn_backend().get_name()} {getattr(layer, 'isa', '')}".strip()
-
-
-def _require_stable_hashes(algorithm: str) -> None:
-    """Refuse a hash algorithm that gives each process different block hashes."""
-    hash_function = get_hash_fn_by_name(algorithm)
-    if resolve_none_hash_seed(hash_function) != resolve_none_hash_seed(hash_function):
-        raise ConfigError(
-            f"with --prefix-caching-hash-algo {algorithm} each process draws a seed of its own, "
-            f"so engines share no blocks; set PYTHONHASHSEED for all, or use sha256"
-        )
-
-
-def _require_steps_in_turn(vllm_config: Any) -> None:
-    """Refuse overlapping steps: a step must know which loads failed in the previous one."""
-    if vllm_config.max_concurrent_batches > 1:
-        raise ConfigError(
-            "by_layer needs --no-async-scheduling and no pipeline parallelism: when a block was "
-            "missing in a step, vLLM would still emit the next step's token"
-        )
-
-
-def _have_lost_blocks_computed(transfer: Any) -> None:
-    """Make vLLM recompute lost blocks instead of failing. Its scheduler reads this afterwards."""
-    if transfer.kv_load_failure_policy != "recompute":
-        transfer.kv_load_failure_policy = "recompute"
-        _logger.warning(
-            'kvlane: blocks that are lost are computed: kv_load_failure_policy is "recompute"'
-        )

@@ -1,4 +1,5 @@
-"""The plugin that notes a model's files before vLLM loads them, and joins LMCache's connector.
+"""The plugin that runs before a connector can: it notes a model's files before vLLM loads them,
+keeps the inputs of decode engines closed, and joins LMCache's connector.
 
 Every vLLM beside kvlane runs it, so it imports little unless the engine uses kvlane.
 """
@@ -7,14 +8,14 @@ from __future__ import annotations
 
 import sys
 from contextlib import suppress
+from copy import copy
 from importlib import import_module
 from typing import Any
 
-from host_driver.integrations.private_parts.vllm import VllmPart
+from host_driver.integrations.private_parts.vllm import BEFORE_NEW_PARTS, NewVllmPart, VllmPart
+from host_driver.integrations.vllm.protocol import connectors
 from kvlane.errors import ConfigError
 
-_CONNECTOR = "KvlaneConnector"
-_TIER = "KvlaneTier"
 _LMCACHE = "LMCacheMPConnector"
 
 
@@ -25,6 +26,7 @@ def register() -> None:
         VllmPart.LOAD_PLUGINS.wrap(_load_and_note)
         if VllmPart.CONFIGURE.module_name in sys.modules:
             VllmPart.CONFIGURE.wrap(_create_and_note)
+        VllmPart.OPEN_EMBEDDINGS.wrap(_open_embeddings_for_others)
     _note_callers_files()
 
 
@@ -36,7 +38,30 @@ def _load_and_note(load: Any, *args: Any, **kwargs: Any) -> None:
 def _create_and_note(create: Any, *args: Any, **kwargs: Any) -> Any:
     engine = create(*args, **kwargs)
     _note_files(engine, is_front_end=True)
+    transfer = engine.kv_transfer_config
+    if transfer and connectors.connector_settings(vars(transfer)):
+        connectors.have_lost_blocks_computed(transfer)  # workers read it before they make one
+        _keep_chat_templates()
     return engine
+
+
+def _open_embeddings_for_others(resolve: Any, engine: Any) -> None:
+    """vLLM takes any engine that loads for a decode engine, and lets clients send it tensors."""
+    transfer = engine.kv_transfer_config
+    if transfer and connectors.only_kvlane_consumes(vars(transfer)):
+        engine = copy(engine)  # it shares the model's configuration, which vLLM changes
+        engine.kv_transfer_config = None
+    resolve(engine)
+
+
+def _keep_chat_templates() -> None:
+    """Beside a connector that it does not know as a cache, vLLM takes a client's token ids."""
+    part = NewVllmPart.CACHES
+    try:
+        setattr(part.owner(), part.member, part.get() | {connectors.CONNECTOR})
+    except ConfigError:
+        if not part.engine.version.startswith(BEFORE_NEW_PARTS):
+            raise
 
 
 def _note_callers_files() -> None:
@@ -45,7 +70,10 @@ def _note_callers_files() -> None:
 
 def _note_files(engine: Any, *, is_front_end: bool = False) -> None:
     if engine and engine.model_config and engine.kv_transfer_config:
-        for settings in _own_settings(vars(engine.kv_transfer_config)):
+        transfer = vars(engine.kv_transfer_config)
+        is_worker = any(VllmPart.WORKER_WRAPPER.callers())  # a tier runs in the core
+        tiers = [] if is_worker else connectors.tier_settings(transfer)
+        for settings in connectors.connector_settings(transfer) + tiers:
             identity = import_module("host_driver.integrations.vllm.keys.model_identity")
             named = settings.get("weights_version", "")
             identity.note_folders(engine, named, is_front_end=is_front_end)
@@ -58,20 +86,3 @@ def _join_lmcache(engine: Any) -> None:
         import_module("host_driver.integrations.vllm.patches.lmcache_lora").keep_adapters_apart()
     if any(VllmPart.CORE.callers()):
         import_module("host_driver.integrations.vllm.patches.lmcache_clears").follow_clears()
-
-
-def _own_settings(transfer: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return the settings of kvlane's connectors and tiers, also inside a ``MultiConnector``."""
-    extra = transfer.get("kv_connector_extra_config") or {}
-    if transfer.get("kv_connector") == _CONNECTOR:
-        return [extra]
-    found = [each for child in _listed(extra, "connectors") for each in _own_settings(child)]
-    if not any(VllmPart.WORKER_WRAPPER.callers()):  # a tier runs in the core
-        found += [tier for tier in _listed(extra, "secondary_tiers") if tier.get("type") == _TIER]
-    return found
-
-
-def _listed(extra: dict[str, Any], key: str) -> list[dict[str, Any]]:
-    """Return a list of settings. Other connectors may use the key in their own way."""
-    values = extra.get(key)
-    return [each for each in values if isinstance(each, dict)] if isinstance(values, list) else []

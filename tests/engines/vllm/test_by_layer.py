@@ -6,12 +6,7 @@ If layers never arrive, the results that depend on them are discarded and not st
 from __future__ import annotations
 
 from contextlib import ExitStack
-from types import SimpleNamespace
 
-import pytest
-
-from host_driver.integrations.vllm.connector import _require_steps_in_turn
-from kvlane.errors import ConfigError
 from tests.engines.make_model import LAYERS
 from tests.engines.vllm.conversations import (
     ANSWER_TOKENS,
@@ -79,9 +74,3 @@ def small_number_of_first_layer(block: bytes) -> int:
     """Where one has its last byte. Once it is large, later layers are wrong behind this block."""
     ends = range(3, len(block) // LAYERS, 4)
     return max(offset for offset in ends if not block[offset] & TOP_EXPONENT_BIT)
-
-
-def test_an_engine_that_schedules_ahead_is_told_what_to_do() -> None:
-    _require_steps_in_turn(SimpleNamespace(max_concurrent_batches=1))
-    with pytest.raises(ConfigError, match="by_layer needs --no-async-scheduling"):
-        _require_steps_in_turn(SimpleNamespace(max_concurrent_batches=2))

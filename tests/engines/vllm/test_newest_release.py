@@ -29,11 +29,12 @@ WITHOUT_KERNELS = (
     "test_paged_cache.py",
     "test_planned_caches.py",
     "test_planned_hits.py",
+    "test_refused_ways.py",
+    "test_roles.py",
     "test_shards.py::test_each_shard_is_stored_once_and_reaches_its_ranks",
     "test_steps_with_faults.py",
     "test_tier_keys.py",
     "test_tier_steps.py",
-    "test_unstable_hashes.py",
     "test_vllm_parts.py",
     "test_weights.py",
 )

@@ -5,9 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
-from vllm import plugins
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
-from vllm.engine.arg_utils import EngineArgs
 from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.structured_output import StructuredOutputManager
 
@@ -39,8 +37,8 @@ def test_a_release_without_a_part_is_refused_by_name(part, engine):
 
 @each_part
 def test_the_plugin_stops_no_engine_that_lacks_a_part(part, monkeypatch):
-    for owner, name in (plugins, "load_general_plugins"), (EngineArgs, "create_engine_config"):
-        monkeypatch.setattr(owner, name, getattr(owner, name))  # undoes the plugin's wrappers
+    for each in VllmPart.LOAD_PLUGINS, VllmPart.CONFIGURE, VllmPart.OPEN_EMBEDDINGS:
+        monkeypatch.setattr(each.owner(), each.member, each.get())  # undoes the plugin's wrappers
     with removed(part):
         assert plugin.register() is None
 

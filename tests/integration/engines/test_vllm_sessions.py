@@ -51,7 +51,7 @@ def run_requests(agent, requests, groups=PLAIN, max_hold_s=86_400, salt=""):
         max_hold_s=max_hold_s,
         salt=salt,
     )
-    with closing(new_side(link, ROOTS, groups=groups, loads=False, sessions=sessions)) as side:
+    with closing(new_side(link, ROOTS, groups=groups, sessions=sessions)) as side:
         for request in requests:
             side.add(request)
             name, tables = request.request_id, (list(range(1, 99)),) * len(groups.each)

@@ -46,7 +46,6 @@ Offer = tuple[int, int, int]
 class Duties:
     """The optional work of a scheduler side."""
 
-    loads: bool = True
     saves: bool = True
     uncertain: UncertainBlocks | None = None
     """Given when blocks load layer by layer."""
@@ -355,7 +354,7 @@ class SchedulerSide:
             self._replaces_from_s = now_s + LEAST_REPLACEMENT_GAP_S
             # vLLM's own blocks may be wrong too. Its later releases read the second field.
             request.skip_reading_prefix_cache, request.prefix_cache_hit_limit = True, 0
-        if params.replaces or not self._duties.loads or _wants_all_computed(request):
+        if params.replaces or _wants_all_computed(request):
             return replace(params, max_load_tokens=0)
         return params
 

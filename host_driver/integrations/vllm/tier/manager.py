@@ -21,6 +21,7 @@ from host_driver.integrations.releases import VLLM
 from host_driver.integrations.vllm.keys.model_identity import folder_name_of
 from host_driver.integrations.vllm.patches.calling_engine import CallingEngine
 from host_driver.integrations.vllm.patches.clears import TierClears
+from host_driver.integrations.vllm.protocol import refusals
 from host_driver.integrations.vllm.tier.describe import describe_tier
 from host_driver.integrations.vllm.tier.epoch import TierEpoch
 from host_driver.integrations.vllm.tier.jobs import TierJob, TierJobs
@@ -68,6 +69,7 @@ class KvlaneTier(base.SecondaryTierManager):
         settings, events = TierSettings.from_mapping(given), offloading_spec.kv_events_config
         caller = CallingEngine()
         engine, cache = caller.scheduler.vllm_config, caller.scheduler.kv_cache_config
+        refusals.refuse(engine, refusals.FOR_ALL, refusals.FOR_TIER)
         namespace = describe_tier(engine, cache, offloading_spec, self.block_size_bytes, settings)
         floats = row_layouts(engine, cache, offloading_spec.config)
         self._requests = TierRequests(caller.scheduler)
