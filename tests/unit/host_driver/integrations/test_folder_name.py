@@ -316,7 +316,7 @@ def test_a_write_that_sets_no_time_gets_a_random_name():
 @pytest.mark.slow
 def test_the_plugins_import_no_numba():
     """vLLM's CPU workers fail if it is imported before they start."""
-    modules = ("sglang_plugin", "vllm.plugin", "vllm.model_identity")
+    modules = ("sglang_plugin", "vllm.plugin", "vllm.keys.model_identity")
     imports = ", ".join(f"host_driver.integrations.{module}" for module in modules)
     program = f"import sys, {imports}; assert 'llvmlite' not in sys.modules"
     subprocess.run([sys.executable, "-c", program], check=True)
