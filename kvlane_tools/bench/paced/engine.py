@@ -2,26 +2,23 @@
 
 from __future__ import annotations
 
-import json
 import math
 import time
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import vllm.v1.worker.cpu.shm  # noqa: F401 - replaces the CUDA events that the peers use
-from vllm import distributed
-from vllm.config import set_current_vllm_config
 from vllm.engine.arg_utils import EngineArgs
 from vllm.sampling_params import SamplingParams
 from vllm.v1.engine.core import EngineCore
 from vllm.v1.request import Request
 
+from kvlane_tools.bench.paced.arguments import stand_in_arguments
 from kvlane_tools.bench.paced.pace import (
     BATCH_TOKENS,
     BLOCK_TOKENS,
@@ -29,32 +26,14 @@ from kvlane_tools.bench.paced.pace import (
     LONGEST_TOKENS,
     Pace,
 )
-from kvlane_tools.bench.paced.stand_in import (
-    HEAD_SIZE,
-    LAYERS,
-    VOCABULARY,
-    StampedText,
-    StandInExecutor,
-    StandInWorker,
-    scrambled,
-)
+from kvlane_tools.bench.paced.stamps import VOCABULARY, StampedText, scrambled
+from kvlane_tools.bench.paced.stand_in import StandInExecutor
 
 _IDLE_S = 0.001
 """vLLM's own loop sleeps so long after a step without work."""
 _QUIET_S, _QUIET_BYTES = 0.005, 2000
 """The link is idle when it carries no more in this time."""
 _STALL_S = 300.0
-_MODEL = {
-    "architectures": ["LlamaForCausalLM"],
-    "model_type": "llama",
-    "num_hidden_layers": LAYERS,
-    "hidden_size": HEAD_SIZE,
-    "head_dim": HEAD_SIZE,
-    "num_attention_heads": 1,
-    "num_key_value_heads": 1,
-    "vocab_size": VOCABULARY,
-    "max_position_embeddings": 2 * LONGEST_TOKENS,
-}
 _names = map(str, count())
 _ended_connectors: list[Any] = []
 """Mooncake's connector leaves a socket open, and collecting it would block for ever."""
@@ -92,30 +71,19 @@ class PacedEngine:
         reasons: bool,
     ) -> None:
         """``folder`` names the model, so engines of one folder share blocks."""
-        (folder / "config.json").write_text(json.dumps(_MODEL))
+        self._cache_tokens = CACHE_TOKENS // scale
         config = EngineArgs(
-            model=str(folder),
-            skip_tokenizer_init=True,
-            dtype="float16",
-            enforce_eager=True,
-            block_size=BLOCK_TOKENS,
+            **stand_in_arguments(folder, self._cache_tokens // BLOCK_TOKENS),
             max_model_len=LONGEST_TOKENS // scale + BLOCK_TOKENS,
             max_num_batched_tokens=BATCH_TOKENS // scale,
             max_num_seqs=64,
             kv_transfer_config=connector,
         ).create_engine_config()
-        config.scheduler_config.async_scheduling = True  # vLLM turns it off on a CPU
         if reasons:
             config.structured_outputs_config.reasoning_parser = "qwen3"
-        self._cache_tokens = CACHE_TOKENS // scale
-        self.worker = StandInWorker(config, self._cache_tokens // BLOCK_TOKENS, pace.shrunk(scale))
-        with set_current_vllm_config(config):
-            if not distributed.model_parallel_is_initialized():
-                distributed.init_distributed_environment(1, 0, f"file://{folder}/ranks", 0, "gloo")
-                distributed.ensure_model_parallel_initialized(1, 1)
-            executor = partial(StandInExecutor, worker=self.worker)
-            self._core = EngineCore(config, executor, log_stats=False)
-        self._core.model_executor.join(self._core.scheduler)
+        self._core = EngineCore(config, StandInExecutor, False)  # it collects no statistics
+        self.worker = self._core.model_executor.driver_worker.worker
+        self.worker.set_pace(pace.shrunk(scale))
         self._unanswered: dict[str, PacedRequest] = {}
 
     def prepare(self, prompt: list[int], due_s: float = 0, answer_tokens: int = 1) -> PacedRequest:
@@ -171,7 +139,6 @@ class PacedEngine:
         return bool(self._core.scheduler.has_requests() or self._core.batch_queue)
 
     def _add(self, each: PacedRequest) -> None:
-        self.worker.texts[each.request.request_id] = each.text
         self._unanswered[each.request.request_id] = each
         self._core.add_request(each.request)
 

@@ -4,81 +4,55 @@ from __future__ import annotations
 
 import random
 from collections import Counter, defaultdict
-from dataclasses import replace
-from functools import partial
-from unittest.mock import patch
 
-import numpy as np
-from vllm import distributed
-from vllm.config import set_current_vllm_config
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorTransferResults
 from vllm.engine.arg_utils import EngineArgs
 from vllm.sampling_params import SamplingParams
 from vllm.v1.engine.core import EngineCore
-from vllm.v1.kv_cache_interface import SlidingWindowSpec
 from vllm.v1.request import Request
 
 from host_driver.integrations.key_batches import keys_by_root
-from kvlane_tools.bench.paced.pace import BLOCK_TOKENS, Pace
-from kvlane_tools.bench.paced.stand_in import StampedText, StandInExecutor, StandInWorker
+from kvlane_tools.bench.paced.arguments import stand_in_arguments
+from kvlane_tools.bench.paced.stamps import StampedText
+from kvlane_tools.bench.paced.stand_in import (
+    StandInExecutor,
+    StandInWorker,
+    attention_layer,
+    cells_of,
+)
 from tests.support.waiting import wait_until
 
 
 class CheckingWorker(StandInWorker):
     """Checks in every step all stamps that a token reads. Its last layer may have a window."""
 
-    def __init__(self, config, blocks, window):
-        super().__init__(config, blocks, Pace())
-        self.seen, self._tables = Counter(), {}
-        self._windows = dict.fromkeys(self._specs, 0)
-        if window:
-            name, full = self._specs.popitem()
-            fields = "block_size", "num_kv_heads", "head_size", "dtype"
-            form = {field: getattr(full, field) for field in fields}
-            self._specs[name] = SlidingWindowSpec(**form, sliding_window=window)
+    def __init__(self, **arguments):
+        super().__init__(**arguments)
+        self.seen, self._windows = Counter(), dict.fromkeys(self._specs, 0)
+        if window := self.vllm_config.additional_config["window"]:
+            name = max(self._specs)
+            self._specs[name] = attention_layer("SlidingWindow", sliding_window=window)
             self._windows[name] = window
-
-    def initialize_from_config(self, caches):
-        super().initialize_from_config(caches)
-        groups = enumerate(caches[0].kv_cache_groups)
-        self._groups = {name: at for at, group in groups for name in group.layer_names}
 
     def _end_transfers(self, plan):
         output = super()._end_transfers(plan)
+        self.seen["preemptions"] += len(plan.preempted_req_ids or ())
         self.seen.update(output.kv_connector_stats.data if output.kv_connector_stats else {})
         return output
 
-    def _spans(self, plan):
-        self.seen["preemptions"] += len(plan.preempted_req_ids or ())
-        starts, old = {}, plan.scheduled_cached_reqs
-        for new in plan.scheduled_new_reqs:
-            self._tables[new.req_id] = [list(each) for each in new.block_ids]
-            starts[new.req_id] = new.num_computed_tokens
-        for name, blocks, start in zip(
-            old.req_ids, old.new_block_ids, old.num_computed_tokens, strict=True
-        ):
-            if name in old.resumed_req_ids:
-                self._tables[name] = [[] for _ in blocks]
-            for table, more in zip(self._tables[name], blocks or (), strict=False):
-                table += more
-            starts[name] = start
-        return {n: (starts[n], starts[n] + count) for n, count in plan.num_scheduled_tokens.items()}
+    def _compute(self, request, span):
+        (start, end), text = span, request.text
 
-    def _compute(self, name, span):
-        (start, end), text = span, self.texts[name]
+        def cells(layer, span):
+            return cells_of(request.tables[self._groups[layer]], span)
 
-        def cells(layer, first, stop):
-            blocks, offsets = np.divmod(np.arange(first, stop), BLOCK_TOKENS)
-            return np.array(self._tables[name][self._groups[layer]], int)[blocks], offsets
-
-        layers = dict(zip(self._specs, self._layers, strict=True))
         is_right = all(
-            (layers[layer][cells(layer, first, start)] == text.stamps[first:start, None]).all()
+            (self._layers[layer][cells(layer, read)] == self._stamps(text, read)[:, None]).all()
             for layer, window in self._windows.items()
-            for first in [max(start - window + 1, 0) if window else 0]
+            for read in [(max(start - window + 1, 0) if window else 0, start)]
         )
-        for layer, rows in layers.items():
-            rows[cells(layer, start, end)] = text.stamps[start:end, None] if is_right else 0
+        for layer, rows in self._layers.items():
+            rows[cells(layer, span)] = self._stamps(text, span)[:, None] if is_right else 0
         return text.tokens[end] if is_right else 0
 
     def disturb(self, rng: random.Random) -> None:
@@ -116,22 +90,17 @@ class OverlappedEngine:
     """``answers`` has each request's tokens so far, and ``texts`` the right ones."""
 
     def __init__(self, model, blocks, window, **options):
-        arguments = EngineArgs(model=str(model), dtype="float16", enforce_eager=True, **options)
-        arguments = replace(arguments, block_size=BLOCK_TOKENS, max_model_len=512, max_num_seqs=8)
-        with patch("vllm.triton_utils.HAS_TRITON", True):
-            config = arguments.create_engine_config()
-        config.scheduler_config.async_scheduling = True  # vLLM turns it off on a CPU
-        self.worker = CheckingWorker(config, blocks, window)
-        with set_current_vllm_config(config):
-            if not distributed.model_parallel_is_initialized():
-                store = f"file://{model.parent}/ranks"
-                distributed.init_distributed_environment(1, 0, store, 0, "gloo")
-                distributed.ensure_model_parallel_initialized(1, 1)
-            executor = partial(StandInExecutor, worker=self.worker)
-            self.core = EngineCore(config, executor, log_stats=False)
+        options |= stand_in_arguments(model, 2 * blocks if window else blocks, CheckingWorker)
+        options |= {
+            "max_model_len": 512,
+            "max_num_seqs": 8,
+            "additional_config": {"window": window},
+        }
+        config = EngineArgs(**options).create_engine_config()
+        self.core = EngineCore(config, StandInExecutor, False)
         assert self.core.batch_queue is not None, "the steps do not overlap"
-        self.core.model_executor.join(self.core.scheduler)
-        self.texts, self.answers = self.worker.texts, defaultdict(list)
+        self.worker = self.core.model_executor.driver_worker.worker
+        self.texts, self.answers = {}, defaultdict(list)
 
     def add(self, prompt, tokens, priority=0, **params):
         name, hasher = str(len(self.texts)), self.core.request_block_hasher

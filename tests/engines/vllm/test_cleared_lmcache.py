@@ -16,6 +16,7 @@ from host_driver import AdminClient
 from host_driver.integrations.lmcache_terms import MARK
 from kvlane.errors import ConfigError
 from kvlane_tools.bench.paced.pace import BLOCK_TOKENS, CACHE_TOKENS, Pace
+from kvlane_tools.bench.paced.stamps import StampedText
 from kvlane_tools.bench.peers.tiers import CONNECTORS_FOLDER, TierStarter
 from tests.support.agent_process import AgentProcess
 from tests.support.waiting import wait_until
@@ -28,7 +29,6 @@ LMCACHE = CONNECTORS_FOLDER / "lmcache"
 def check_clears(folder: Path, undo: ExitStack) -> None:
     # Importing the engine patches torch, which the other tests of a process must not see.
     from kvlane_tools.bench.paced.engine import PacedEngine
-    from kvlane_tools.bench.paced.stand_in import StampedText
 
     agent = undo.enter_context(AgentProcess("--capacity=64MiB", "--block-bytes=65536"))
     admin = AdminClient(agent.control)

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvlane_tools.bench.paced.pace import BLOCK_TOKENS, CACHE_TOKENS, Pace
+from kvlane_tools.bench.paced.stamps import StampedText
 
 SCALE = 32
 
@@ -17,7 +18,6 @@ SCALE = 32
 def check_engine(folder: Path) -> None:
     # Importing the engine patches torch, which the other tests of a process must not see.
     from kvlane_tools.bench.paced.engine import PacedEngine, tokens_of
-    from kvlane_tools.bench.paced.stand_in import StampedText
 
     engine = PacedEngine(folder, None, Pace(), SCALE, reasons=False)
     prompt = tokens_of([1, 2, 3], 100 * SCALE, SCALE)
