@@ -32,9 +32,9 @@ class StampedText:
             self.tokens.append(1 + (31 * self.tokens[-1] + len(self.tokens)) % (VOCABULARY - 1))
         self.answer = self.tokens[len(prompt) : -1]
         places = np.arange(len(self.tokens), dtype=np.uint64) << np.uint64(32)
-        self._sums = np.cumsum(scrambled(np.array(self.tokens, np.uint64) + places))
+        hashes = scrambled(np.array(self.tokens, np.uint64) + places)
+        self._sums: NDArray[np.uint64] = np.cumsum(hashes, dtype=np.uint64)
 
     def stamps(self, span: Span, weights: int) -> NDArray[np.uint64]:
         """Return a stamp for each token: a hash of the text so far, and of the weights."""
-        sums: NDArray[np.uint64] = self._sums[slice(*span)]
-        return (sums ^ np.uint64(weights)) & _FINITE
+        return (self._sums[slice(*span)] ^ np.uint64(weights)) & _FINITE
