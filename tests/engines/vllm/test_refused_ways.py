@@ -11,6 +11,7 @@ from vllm.config import CUDAGraphMode
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from vllm.engine.arg_utils import EngineArgs
 
+from host_driver.integrations.releases import VLLM
 from host_driver.integrations.vllm import KvlaneConnector
 from kvlane.errors import ConfigError
 from tests.engines.vllm.beside_siblings import MultiEngine, kvlane, multi
@@ -60,9 +61,11 @@ def test_the_connector_takes_one_rank_of_an_external_launcher(model):
     [
         ({BACKEND: "external_launcher", RANKS: 2}, "give each engine one rank"),
         ({"parallel_config.nnodes": 2}, "only on its own machine"),
+        ({BACKEND: "ray", RANKS: 2}, "Ray may put ranks on others"),
     ],
 )
-def test_the_tier_refuses_ranks_that_it_cannot_serve(model, values, told):
+def test_the_tier_refuses_ranks_that_it_cannot_serve(model, values, told, monkeypatch):
+    monkeypatch.setattr(type(VLLM), "version", "0.32.0")
     with configured(values), pytest.raises(ConfigError, match=told):
         TieredEngine(model, random.Random(0), KINDS, "127.0.0.1:0")
 
