@@ -9,15 +9,16 @@ import sys
 from contextlib import suppress
 from importlib import import_module
 
-from host_driver.integrations.releases import SGLANG_SCHEDULER
+from host_driver.integrations.private_parts.sglang import SglangPart
 from kvlane.errors import ConfigError
 
 
 def register() -> None:
     """Hook the start of a scheduler, which has its resolved arguments and then loads the model."""
-    if SGLANG_SCHEDULER in sys.modules:
+    scheduler = SglangPart.SCHEDULER
+    if scheduler.module_name in sys.modules:
         hooks = import_module("sglang.srt.plugins.hook_registry")
-        target = f"{SGLANG_SCHEDULER}.Scheduler.__init__"
+        target = f"{scheduler.module_name}.{scheduler.path}.__init__"
         hooks.HookRegistry.register(target, _note_files, hooks.HookType.BEFORE)
 
 

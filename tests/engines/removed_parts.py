@@ -13,29 +13,39 @@ from host_driver.integrations.private_parts.table import Part
 from kvlane.errors import ConfigError
 
 
+class _Missing:
+    """Hides a member of a class, also one that it inherits."""
+
+    def __get__(self, *_: object) -> None:
+        raise AttributeError
+
+
 @contextmanager
 def removed(part: Part) -> Iterator[None]:
-    """Delete a part, or rename it in the constructors that give it to each instance."""
+    """Delete a part, or rename it in the source that sets it."""
     owner, name = part.owner(), part.member
+    read = inspect.getsource
     with pytest.MonkeyPatch.context() as patch:
-        for each in getattr(owner, "__mro__", [owner]):
-            if name in vars(each):
-                patch.delattr(each, name)
-            if name in (fields := vars(each).get("__dataclass_fields__", ())):
-                patch.delitem(fields, name)
-            constructor = inspect.unwrap(each.__init__)
-            if (code := getattr(constructor, "__code__", None)) and name in code.co_names:
-                names = tuple(f"{old}_now" if old == name else old for old in code.co_names)
-                patch.setattr(constructor, "__code__", code.replace(co_names=names))
+        if isinstance(owner, type):
+            patch.setattr(owner, name, _Missing(), raising=False)
+        else:
+            patch.delattr(owner, name, raising=False)
+        type(part).check_all.cache_clear()
+        patch.setattr(inspect, "getsource", lambda each: re.sub(rf"\b{name}\b", "new", read(each)))
         yield
+
+
+def each_part(table: type[Part]) -> pytest.MarkDecorator:
+    """Run a test for each row that the installed release must have."""
+    rows = [part for part in table if part.is_expected]
+    return pytest.mark.parametrize("part", rows, ids=lambda part: part.name)
 
 
 @contextmanager
 def refused_without(part: Part) -> Iterator[None]:
-    """Expect an error that names the release, and the part or a member of it."""
+    """Expect an error that names the release and the part."""
     release = f"{part.engine.title} {part.engine.version} does not fit"
     assert part.engine.version
     named = re.escape(release) + ".* it lacks " + re.escape(f"{part.module_name}.{part.path}")
-    type(part).check_all()
     with removed(part), pytest.raises(ConfigError, match=named):
         yield

@@ -29,6 +29,7 @@ from host_driver.integrations.lmcache.object_store import ObjectStore
 from host_driver.integrations.lmcache.results import Results
 from host_driver.integrations.lmcache.settings import AdapterSettings
 from host_driver.integrations.mover.in_place import InPlaceJob
+from host_driver.integrations.private_parts.lmcache import LmcachePart
 from host_driver.integrations.releases import LMCACHE
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.errors import ConfigError
@@ -48,7 +49,13 @@ class KvlaneL2Adapter(L2AdapterInterface):
 
     def __init__(self, params: Mapping[str, Any], l1_memory_desc: Any = None) -> None:
         """``params`` holds ``AdapterSettings``; an invalid one raises ``ConfigError``."""
+        LmcachePart.check_all()
         settings = AdapterSettings.from_mapping(params)
+        if LmcachePart.CONFIG.caller().serde_config:
+            raise ConfigError(
+                'the bytes of a serialiser cannot be tested for NaN; remove "serde" from the '
+                'adapter, and quantise or encrypt with "pipeline"'
+            )
         super().__init__(int(settings.max_capacity_gb * (1 << 30)))
         namespace, pipeline = settings.namespace, settings.driver.pipeline
         root = engine_root(namespace, settings.salt.encode(), pipeline)

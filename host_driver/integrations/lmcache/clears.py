@@ -6,15 +6,13 @@ import logging
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import wraps
-from importlib import import_module
 from typing import Any
 from uuid import uuid4
 
-from host_driver.integrations.callers import nearest_caller
 from host_driver.integrations.lmcache.object_keys import ObjectKey
 from host_driver.integrations.lmcache.object_store import ObjectStore
 from host_driver.integrations.lmcache_terms import MARK
+from host_driver.integrations.private_parts.lmcache import LmcachePart
 
 _logger = logging.getLogger(__name__)
 
@@ -35,11 +33,17 @@ class MemoryClears:
         """Its ``marks`` are those of the request that the thread serves."""
         self.refused_objects = 0
         """Objects that engines without the plugin were not allowed to write."""
-        self._manager = nearest_caller("StorageManager", "lmcache")
-        if self._manager is not None:
-            self._guard_memory(self._manager)
-        if (server := nearest_caller("MPCacheServerContext", "lmcache")) is not None:
-            self._exchange_marks(server)
+        # LMCache's benchmark makes an adapter without either, and its replay of a trace no server.
+        server = next(LmcachePart.SERVER.callers(), None)
+        self._manager: Any = None
+        if server is not None or any(LmcachePart.MANAGER.callers()):
+            self._manager = LmcachePart.MANAGER.caller()
+            LmcachePart.LOOK_UP.wrap(self._look_up_new, self._manager)
+            LmcachePart.RESERVE.wrap(self._reserve_new, self._manager)
+        if server is not None:
+            # On the class: the server makes this module after its adapters, and binds it at once.
+            LmcachePart.FEATURES.wrap(self._list_with_mark)
+            LmcachePart.RESOLVE.wrap(self._note_and_resolve, server)
 
     def generation_of(self, keys: Sequence[ObjectKey]) -> int:
         """Return the generation of a store; 0 if an object is from before the last clear."""
@@ -47,40 +51,25 @@ class MemoryClears:
             self._follow()
             return 0 if self._old and not self._old.isdisjoint(keys) else self._generation
 
-    def _guard_memory(self, manager: Any) -> None:
-        look_up, reserve = manager.submit_prefetch_task, manager.reserve_write
+    def _look_up_new(self, look_up: Any, spec: Any, *args: Any, **kwargs: Any) -> Any:
+        with self._lock:
+            self._follow()
+            if self._old:
+                spec = replace(spec, key_groups=list(map(self._hide_old, spec.key_groups)))
+        return look_up(spec, *args, **kwargs)
 
-        @wraps(look_up)
-        def look_up_new(spec: Any, *args: Any, **kwargs: Any) -> Any:
-            with self._lock:
-                self._follow()
-                if self._old:
-                    spec = replace(spec, key_groups=list(map(self._hide_old, spec.key_groups)))
-            return look_up(spec, *args, **kwargs)
+    def _reserve_new(self, reserve: Any, keys: list[ObjectKey], *args: Any, **kwargs: Any) -> Any:
+        """LMCache words a refusal too, because the form of the result differs by release."""
+        with self._lock:
+            self._follow()
+            return reserve(keys if self._admit(len(keys)) else [], *args, **kwargs)
 
-        @wraps(reserve)
-        def reserve_new(keys: list[ObjectKey], *args: Any, **kwargs: Any) -> Any:
-            with self._lock:
-                self._follow()
-                return reserve(keys, *args, **kwargs) if self._admit(len(keys)) else {}
+    def _list_with_mark(self, list_features: Any, module: Any) -> list[str]:
+        return [*list_features(module), self._mark(self._store.generation())]
 
-        manager.submit_prefetch_task, manager.reserve_write = look_up_new, reserve_new
-
-    def _exchange_marks(self, server: Any) -> None:
-        # The server makes this module after its adapters, and binds its methods at once.
-        module = import_module("lmcache.v1.multiprocess.modules.management").ManagementModule
-        list_features, resolve = module.get_experimental, server.resolve_obj_keys
-
-        @wraps(list_features)
-        def list_with_mark(self_: Any) -> list[str]:
-            return [*list_features(self_), self._mark(self._store.generation())]
-
-        @wraps(resolve)
-        def note_and_resolve(key: Any, *args: Any, **kwargs: Any) -> Any:
-            self._request.marks = (key.request_configs or {}).get(MARK)
-            return resolve(key, *args, **kwargs)
-
-        module.get_experimental, server.resolve_obj_keys = list_with_mark, note_and_resolve
+    def _note_and_resolve(self, resolve: Any, key: Any, *args: Any, **kwargs: Any) -> Any:
+        self._request.marks = (key.request_configs or {}).get(MARK)
+        return resolve(key, *args, **kwargs)
 
     def _mark(self, generation: int) -> str:
         return f"{self._name}:{generation}"

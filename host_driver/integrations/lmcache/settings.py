@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from host_driver.integrations.by_salt import by_salt, require_tenant
-from host_driver.integrations.callers import nearest_caller
 from host_driver.integrations.given_settings import EngineSettings
 from host_driver.integrations.lmcache_terms import require_plain_heads
 from host_driver.integrations.naming import named_by_content
@@ -41,11 +40,6 @@ class AdapterSettings(EngineSettings):
         EngineSettings.__post_init__(self)  # super() fails in a dataclass with slots
         if self.tenant_by_salt:
             require_tenant(self)
-        if getattr(nearest_caller("L2AdapterConfigBase", "lmcache"), "serde_config", None):
-            raise ConfigError(
-                'the bytes of a serialiser cannot be tested for NaN; remove "serde" from the '
-                'adapter, and quantise or encrypt with "pipeline"'
-            )
         require_plain_heads(self.kv_dtype)
         if self.max_capacity_gb < 0:
             raise ConfigError(f"max_capacity_gb must be 0 or more, not {self.max_capacity_gb}")

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import inspect
+import re
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from enum import Enum
-from functools import wraps
+from functools import cache, wraps
 from importlib import import_module
 from typing import Any
 
@@ -15,25 +17,37 @@ from kvlane.errors import ConfigError
 
 
 class Part(Enum):
-    """A row: a module, a name or ``Class.member`` in it, and what kvlane needs that for."""
+    """A row: a module, a name or ``Class.member`` in it, and what kvlane needs that for.
 
-    def __init__(self, module: str, path: str, need: str) -> None:
-        self.module_name, self.path, self.need = module, path, need
+    A row that only some releases have ends with them, as in ``">=1.0.1"`` or ``"<1.0.1"``.
+    """
+
+    def __init__(self, module: str, path: str, need: str, releases: str = "") -> None:
+        self.module_name, self.path, self.need, self.releases = module, path, need, releases
         self.engine = ENGINES[module.partition(".")[0]]
         self.class_name, _, self.member = path.rpartition(".")
 
     @classmethod
+    @cache
     def check_all(cls) -> None:
         """Raise ``ConfigError`` if the installed release lacks a row."""
         for part in cls:
-            part.owner()
+            if part.is_expected:
+                part.owner()
+
+    @property
+    def is_expected(self) -> bool:
+        """Whether the installed release must have this part."""
+        if not self.releases:
+            return True
+        return self.engine.is_before(self.releases) == self.releases.startswith("<")
 
     def owner(self) -> Any:
         """Return the module or class that has this part, or raise ``ConfigError``."""
         with self.engine.fitting():
             module = import_module(self.module_name)
         owner = getattr(module, self.class_name, None) if self.class_name else module
-        if not hasattr(owner, self.member) and self.member not in _instance_names(owner):
+        if not hasattr(owner, self.member) and not _sets_later(owner, self.member):
             raise self._misfit(f"it lacks {self.module_name}.{self.path}")
         return owner
 
@@ -72,9 +86,14 @@ class Part(Enum):
         return self.engine.misfit(f"{reason}, which kvlane needs {self.need}")
 
 
-def _instance_names(kind: Any) -> Iterator[str]:
-    """Yield a class's fields and the names in its constructors, since no instance may exist yet."""
-    for base in getattr(kind, "__mro__", ()):
-        yield from getattr(base, "__dataclass_fields__", ())
-        if code := getattr(inspect.unwrap(base.__init__), "__code__", None):
-            yield from code.co_names
+def _sets_later(owner: Any, name: str) -> bool:
+    """Whether a class gives each instance an attribute, or a function gives its argument one.
+
+    This reads the source, because libraries replace constructors, as torch's compiler does.
+    """
+    setting = re.compile(rf'\.{name}(: .*)? = |^    {name}: |"{name}", ', re.MULTILINE)
+    for each in getattr(owner, "__mro__", [owner] if inspect.isfunction(owner) else []):
+        with suppress(TypeError, OSError):  # a class that is not written in Python
+            if setting.search(inspect.getsource(each)):
+                return True
+    return False

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from host_driver.integrations.private_parts.table import Part
 
+_ATTENTION = "vllm.model_executor.layers.attention.attention"
+_CACHE = "vllm.v1.kv_cache_interface"
 _CONFIG = "vllm.config"
 _CONNECTOR = "vllm.distributed.kv_transfer.kv_connector.v1.base"
 _CORE = "vllm.v1.engine.core"
@@ -12,6 +14,7 @@ _MANAGER = "vllm.v1.core.kv_cache_manager"
 _MULTI = "vllm.distributed.kv_transfer.kv_connector.v1.multi_connector"
 _POOL = "vllm.v1.core.block_pool"
 _RENDERER = "vllm.renderers.online_renderer"
+_REQUEST = "vllm.v1.request"
 _SCHEDULER = "vllm.v1.core.sched.interface"
 _WORKER = "vllm.v1.worker.worker_base"
 
@@ -38,6 +41,8 @@ class VllmPart(Part):
     ALLOCATE = _MANAGER, "KVCacheManager.allocate_slots", "to see hits of doubtful blocks"
     CACHE_FULL = _POOL, "BlockPool.cache_full_blocks", "to keep cleared blocks out"
     CACHE_PARTIAL = _POOL, "BlockPool.cache_partial_block", "to keep cleared blocks out"
+    COLLECT = _MULTI, "MultiConnector.get_handshake_metadata", "to keep handshakes apart"
+    DELIVER = _MULTI, "MultiConnector.set_xfer_handshake_metadata_pp_aware", "to keep them apart"
     CONFIGURE = "vllm.engine.arg_utils", "EngineArgs.create_engine_config", "to note the files"
     LOAD_PLUGINS = "vllm.plugins", "load_general_plugins", "to note the files in each process"
     OPEN_EMBEDDINGS = _CONFIG, "VllmConfig._resolve_mm_embedding_inputs", "to keep them closed"
@@ -48,17 +53,32 @@ class VllmPart(Part):
     HIT_SOURCE = _CONNECTOR, "KVConnectorBase_V1._cache_hit_source", "to have its hits counted"
     PLAN = _CONNECTOR, "KVConnectorBase_V1._get_connector_metadata", "to read a step's plan"
     TRANSFER_CONFIG = _CONNECTOR, "KVConnectorBase_V1._kv_transfer_config", "to know its siblings"
+    KEY_SCALE = _ATTENTION, "set_default_quant_scales._k_scale", "to key a quantised cache"
+    VALUE_SCALE = _ATTENTION, "set_default_quant_scales._v_scale", "to key a quantised cache"
     STORAGE_AT = "torch._C", "_construct_storage_from_data_pointer", "to gather all layers at once"
 
     # Attributes that are read with a default, which would hide a new name.
     HEAD_REPLICAS = _LINEAR, "QKVParallelLinear.num_kv_head_replicas", "to store equal heads once"
     INSTANCE_ID = _CONFIG, "VllmConfig.instance_id", "to know when the engine began"
+    DRAFT = _CONFIG, "VllmConfig.speculative_config", "to key a draft model"
+    DRAFT_MODEL = _CONFIG, "SpeculativeConfig.draft_model_config", "to key a draft model"
+    LOAD_FORMAT = _CONFIG, "LoadConfig.load_format", "to refuse weights of unknown origin"
+    DIFFUSION = _CONFIG, "VllmConfig.diffusion_config", "to refuse attention that is not causal"
+    NON_CAUSAL = _CONFIG, "AttentionConfig.use_non_causal", "to refuse attention that is not causal"
+    ENCODER = _CONFIG, "ModelConfig.is_encoder_decoder", "to refuse an encoder"
+    ENCODER_ONLY = _CONFIG, "MultiModalConfig.mm_encoder_only", "to refuse an encoder"
+    PROCESSOR = _CONFIG, "MultiModalConfig.mm_processor_kwargs", "to key the size of images"
+    COMPILES = _CONFIG, "CompilationConfig.mode", "to key a pass that changes the bytes"
+    FUSED_LORA = "vllm.lora.request", "LoRARequest.is_3d_lora_weight", "to key an adapter"
+    EXTRA_ARGUMENTS = "vllm.sampling_params", "SamplingParams.extra_args", "to judge a request"
+    SALT = _REQUEST, "Request.cache_salt", "to keep customers' sessions apart"
+    BYPASS = _REQUEST, "Request.skip_reading_external_kv", "to let a request load nothing", ">=0.35"
+    QUANTISATION = _CACHE, "AttentionSpec.kv_quant_mode", "to test values for NaN"
+    TRANSFERS = _CACHE, "KVCacheGroup.enable_kv_transfer", "to refuse a kind of cache", ">=0.36"
+    CACHEABLE = _CACHE, "KVCacheGroup.prefix_cacheable", "to refuse a kind of cache", ">=0.36"
 
 
-BEFORE_NEW_PARTS = "0.32.", "0.33.", "0.34.", "0.35."
+class VllmFrontEndPart(Part):
+    """What the plugin checks when it configures kvlane. No other process imports these modules."""
 
-
-class NewVllmPart(Part):
-    """Parts that the releases above may lack. The plugin checks them when it configures kvlane."""
-
-    CACHES = _RENDERER, "_OFFLOAD_ONLY_CONNECTORS", "to keep clients from skipping chat templates"
+    CACHES = _RENDERER, "_OFFLOAD_ONLY_CONNECTORS", "to keep chat templates in force", ">=0.36"

@@ -12,13 +12,11 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
-from functools import wraps
-from importlib import import_module
 from random import SystemRandom
 from typing import Any
 
 from host_driver.integrations.agent_link import AgentLink
-from host_driver.integrations.callers import nearest_caller
+from host_driver.integrations.private_parts.sglang import SglangPart, is_server
 from host_driver.integrations.releases import SGLANG
 from host_driver.integrations.sglang.checksums import group_store
 from host_driver.integrations.sglang.retraction import can_retract, has_stages, retract_and_flush
@@ -69,70 +67,52 @@ class Flushes:
         self._salt = ""
         self._is_closed = self._is_refused = False
         self._next_retraction_s = self._next_exchange_s = 0.0
-        self._tree = nearest_caller("BasePrefixCache", "sglang")
-        if self._tree is not None:
-            self._follow_resets(self._tree)
-            scheduler = nearest_caller("Scheduler", "sglang")
-            if scheduler is not None:
-                with SGLANG.fitting():
-                    self._flush_after_clears(scheduler)
-                    self._salt_new_requests(scheduler)
-                    self._report_refusals(scheduler)
+        self._is_in_server = is_server()
+        if self._is_in_server:
+            tree, scheduler = SglangPart.TREE.caller(), SglangPart.SCHEDULER.caller()
+            with SGLANG.fitting():
+                SglangPart.RESET.wrap(self._reset_and_note, tree)
+                SglangPart.CLEAR.wrap(self._clear_and_note, tree)
+                SglangPart.ANSWER.wrap(self._correct_and_send, scheduler)
+                SglangPart.EXTEND_KEY.wrap(self._extend_and_salt, scheduler)
+                self._flush_after_clears(scheduler)
 
     def generation(self) -> int:
         """Return the number of the last clear from before which the tree has no page."""
-        return self._told() if self._tree is None else self._generation
+        return self._generation if self._is_in_server else self._told()
 
     def close(self) -> None:
         """Ask for no more flushes."""
         self._is_closed = True
 
-    def _report_refusals(self, scheduler: Any) -> None:
+    def _clear_and_note(self, clear: Any) -> bool:
+        self._is_refused = not clear()
+        return not self._is_refused
+
+    def _correct_and_send(self, send: Any, output: Any, *args: Any, **kwargs: Any) -> None:
         """SGLang ignores the result of a clear, and would answer its request with success."""
-        clear, send = self._tree.clear_storage_backend, scheduler.send_control_output
+        if self._is_refused and isinstance(output, SglangPart.CLEAR_ANSWER.get()):
+            output.success = False
+        send(output, *args, **kwargs)
 
-        def clear_and_note() -> bool:
-            self._is_refused = not clear()
-            return not self._is_refused
+    def _reset_and_note(self, reset: Any) -> None:
+        told = self._told()
+        reset()
+        # This rank's link may not have heard of the marked clear yet.
+        self._generation, self._salt = max(self._marked, told), ""
 
-        def correct_and_send(output: Any, *args: Any, **kwargs: Any) -> None:
-            if self._is_refused and type(output).__name__ == "ClearHiCacheReqOutput":
-                output.success = False
-            send(output, *args, **kwargs)
-
-        self._tree.clear_storage_backend = clear_and_note
-        scheduler.send_control_output = correct_and_send
-
-    def _follow_resets(self, tree: Any) -> None:
-        original = tree.reset
-
-        @wraps(original)
-        def reset() -> None:
-            told = self._told()
-            original()
-            # This rank's link may not have heard of the marked clear yet.
-            self._generation, self._salt = max(self._marked, told), ""
-
-        tree.reset = reset
-
-    def _salt_new_requests(self, scheduler: Any) -> None:
+    def _extend_and_salt(self, extend: Any, request: Any) -> None:
         """SGLang passes each new request to this method, which may extend its ``extra_key``."""
-        original = scheduler._maybe_namespace_elastic_radix_cache
-
-        def extend_key(request: Any) -> None:
-            original(request)
-            if self._salt:
-                request.extra_key = f"{request.extra_key or ''}|{self._salt}"
-
-        scheduler._maybe_namespace_elastic_radix_cache = extend_key
+        extend(request)
+        if self._salt:
+            request.extra_key = f"{request.extra_key or ''}|{self._salt}"
 
     def _flush_after_clears(self, scheduler: Any) -> None:
         """All ranks and stages must act in one pass, so the first sends marks among its aborts."""
-        poll, process = scheduler._poll_timeout_aborts, scheduler.process_input_requests
-        abort = import_module("sglang.srt.managers.io_struct").AbortReq
+        abort = SglangPart.ABORT.get()
         secret = f"kvlane {server_id()}"  # no client knows it
 
-        def poll_and_mark() -> list[Any]:
+        def poll_and_mark(poll: Any) -> list[Any]:
             aborts, own = list(poll()), self._told()
             told = max(own, self._wanted)
             is_due = own > self._generation or self._wanted > self._marked or self._salt
@@ -143,7 +123,7 @@ class Flushes:
                     aborts.append(abort(rid=f"{secret} salt {told}"))
             return aborts
 
-        def obey_and_process(requests: list[Any]) -> Any:
+        def obey_and_process(process: Any, requests: list[Any]) -> Any:
             for each in () if self._is_closed else requests:
                 if type(each) is abort and str(each.rid).startswith(secret):
                     *_, action, told = each.rid.split()
@@ -158,8 +138,8 @@ class Flushes:
             self._exchange_wanted()
             return process(requests)
 
-        scheduler._poll_timeout_aborts = poll_and_mark
-        scheduler.process_input_requests = obey_and_process
+        SglangPart.POLL.wrap(poll_and_mark, scheduler)
+        SglangPart.PROCESS.wrap(obey_and_process, scheduler)
 
     def _exchange_wanted(self) -> None:
         """A rank repeats its request until the flush, because another may overwrite it."""
@@ -187,9 +167,9 @@ class Flushes:
 def _ask_stages_to_flush(flusher: Any) -> None:
     """From SGLang 1.0.1 on, stages flush after a vote that all are idle. Start one in this pass."""
 
-    def probe_once(vote: Any) -> bool:
+    def probe_once(probe: Any, vote: Any) -> bool:
         del flusher.prepare_pp_probe
-        flusher.prepare_pp_probe(vote)
+        probe(vote)
         return True
 
-    flusher.prepare_pp_probe = probe_once
+    SglangPart.PROBE.wrap(probe_once, flusher)

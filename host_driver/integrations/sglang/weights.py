@@ -10,8 +10,7 @@ import logging
 import os
 import sys
 import time
-from collections.abc import Callable
-from functools import cache, wraps
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -23,7 +22,8 @@ from host_driver.integrations.downloads import (
     snapshot_in,
 )
 from host_driver.integrations.folder_name import BY_FILES, FolderName, note_before_load
-from host_driver.integrations.releases import SGLANG, SGLANG_SCHEDULER
+from host_driver.integrations.private_parts.sglang import SglangPart, is_server
+from host_driver.integrations.releases import SGLANG
 from host_driver.integrations.sglang.arguments import argument, download_of, keyed_paths
 from host_driver.integrations.sglang.checksums import RankChecksums, group_store
 from kvlane.errors import ConfigError
@@ -31,8 +31,6 @@ from kvlane.errors import ConfigError
 with SGLANG.fitting():
     from sglang.srt.runtime_context import get_context
 
-_UPDATER = "sglang.srt.managers.scheduler_components.weight_updater"
-_COMPLETING_CALLS = ("end_weight_update", "update_weights_from_ipc", "update_weights_from_disk")
 _SERVER_ID = "kvlane/server"
 _ID_BYTES = 16
 _REMOTE_FORMATS = ("remote", "remote_instance")
@@ -92,51 +90,36 @@ def _warn_of_unnamed_weights() -> None:
 def follow_updates() -> None:
     """Wrap the methods of SGLang's weight updater, which only a server has imported."""
     _updates()
-    if (module := sys.modules.get(_UPDATER)) is None:
-        return
-    with SGLANG.fitting():
-        updater = module.SchedulerWeightUpdaterManager
-        _wrap_once(updater, "begin_weight_update", _on_begin)
-        _wrap_once(updater, "record_weight_version_after_update", _on_update)
-        for name in _COMPLETING_CALLS:
-            _wrap_once(updater, name, _on_write, _on_written)
-
-
-def _on_begin(*_: object, **__: object) -> None:
-    _updates().begin()
-    _on_write()
-
-
-def _on_write(*_: object, **__: object) -> None:
-    _updates().checksums.begin()
-
-
-def _on_written(updater: object) -> None:
-    _updates().checksums.end(updater)
-
-
-def _on_update(weight_version: str | None) -> None:
-    _updates().end(weight_version)
+    if is_server():
+        SglangPart.check_all()
+    if SglangPart.BEGIN_UPDATE.module_name in sys.modules:
+        _wrap_updater()
 
 
 @cache
-def _wrap_once(
-    owner: type,
-    name: str,
-    before: Callable[..., None],
-    after: Callable[[object], None] | None = None,
-) -> None:
-    original = getattr(owner, name)
+def _wrap_updater() -> None:
+    SglangPart.BEGIN_UPDATE.wrap(_note_and_begin)
+    SglangPart.NEW_VERSION.wrap(_note_and_record)
+    for method in SglangPart.END_UPDATE, SglangPart.FROM_IPC, SglangPart.FROM_DISK:
+        method.wrap(_write_and_check)
 
-    @wraps(original)
-    def followed(self: object, *args: Any, **kwargs: Any) -> Any:
-        before(*args, **kwargs)
-        result = original(self, *args, **kwargs)
-        if after:
-            after(self)
-        return result
 
-    setattr(owner, name, followed)
+def _note_and_begin(begin: Any, *args: Any, **kwargs: Any) -> Any:
+    _updates().begin()
+    _updates().checksums.begin()
+    return begin(*args, **kwargs)
+
+
+def _note_and_record(record: Any, updater: object, weight_version: str | None) -> Any:
+    _updates().end(weight_version)
+    return record(updater, weight_version)
+
+
+def _write_and_check(write: Any, updater: object, *args: Any, **kwargs: Any) -> Any:
+    _updates().checksums.begin()
+    result = write(updater, *args, **kwargs)
+    _updates().checksums.end(updater)
+    return result
 
 
 @cache
@@ -186,7 +169,7 @@ def folder_name() -> FolderName:
 def _folder_name_at(
     model: str | None, revision: str | None, others: tuple[str, ...], reloads: int
 ) -> FolderName:
-    is_first_load = not reloads and SGLANG_SCHEDULER in sys.modules
+    is_first_load = not reloads and is_server()
     began_ns = _process_began_ns() if is_first_load else time.time_ns()
     return FolderName(
         _local_folders(model, revision, others), began_ns, _downloads(model, revision, others)

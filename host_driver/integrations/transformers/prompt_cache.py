@@ -22,6 +22,7 @@ from host_driver.integrations.engine_pipeline import engine_root, quantiser_of, 
 from host_driver.integrations.given_settings import EngineSettings
 from host_driver.integrations.naming import of_tenant
 from host_driver.integrations.nonfinite import FloatLayout, NonfiniteDrops, float_type, page_of
+from host_driver.integrations.private_parts.transformers import TransformersPart
 from host_driver.integrations.transformers.changes import ModelWatch
 from host_driver.integrations.transformers.model import describe_model
 from host_driver.integrations.transformers.snapshots import Snapshots
@@ -113,6 +114,7 @@ class PromptCache:
         ``tenant`` goes before the namespace's name, for an agent's policy. ``settings`` are the
         others that all engines take, and ``config`` is a second name for their ``driver``.
         """
+        TransformersPart.check_all()
         if config is not None and settings.setdefault("driver", config) is not config:
             raise ConfigError("config and driver are the same setting; pass only one")
         target = listed_values.joined(target, "target")

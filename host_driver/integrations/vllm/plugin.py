@@ -12,7 +12,7 @@ from copy import copy
 from importlib import import_module
 from typing import Any
 
-from host_driver.integrations.private_parts.vllm import BEFORE_NEW_PARTS, NewVllmPart, VllmPart
+from host_driver.integrations.private_parts.vllm import VllmFrontEndPart, VllmPart
 from host_driver.integrations.vllm.protocol import connectors
 from kvlane.errors import ConfigError
 
@@ -56,11 +56,11 @@ def _open_embeddings_for_others(resolve: Any, engine: Any) -> None:
 
 def _keep_chat_templates() -> None:
     """Beside a connector that it does not know as a cache, vLLM takes a client's token ids."""
-    part = NewVllmPart.CACHES
+    part = VllmFrontEndPart.CACHES
     try:
         setattr(part.owner(), part.member, part.get() | {connectors.CONNECTOR})
     except ConfigError:
-        if not part.engine.version.startswith(BEFORE_NEW_PARTS):
+        if part.is_expected:
             raise
 
 

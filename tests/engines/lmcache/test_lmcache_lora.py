@@ -8,8 +8,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from host_driver.integrations.private_parts.lmcache import LmcacheConnectorPart
 from host_driver.integrations.vllm import plugin
 from host_driver.integrations.vllm.patches.lmcache_lora import keep_adapters_apart
+from tests.engines.removed_parts import removed
 
 METADATA = "lmcache.integration.vllm.lmcache_mp_metadata"
 TOKENS = list(range(600))
@@ -63,3 +65,11 @@ def test_an_adapter_whose_files_have_changed_since_its_load_shares_nothing(serve
     assert server.add_lora(adapter_in(tmp_path, 1, b"old"))
     lora = adapter_in(tmp_path, 1, b"newer")
     assert server.hashed_tokens(lora) != server.hashed_tokens(lora)
+
+
+@pytest.mark.usefixtures("server")
+def test_a_release_that_lacks_a_part_stops_no_engine_before_its_server_is_known(caplog):
+    keep_adapters_apart.cache_clear()
+    with removed(LmcacheConnectorPart.HASHED_IDS):
+        keep_adapters_apart()
+    assert "LMCache's keys name no LoRA adapter" in caplog.text

@@ -16,6 +16,8 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from host_driver.integrations.private_parts.sglang import SglangPart
+from host_driver.integrations.sglang import weights
 from kvlane.errors import PermissionDeniedError
 from tests.engines.sglang.host_pools import PAGE, host_pool
 from tests.engines.sglang.storages import attach
@@ -25,7 +27,8 @@ PARALLEL = SimpleNamespace(pp_size=1)
 AbortReq = SimpleNamespace
 Mode = Enum("Mode", "NULL PREFILL DECODE")
 
-_MANAGERS = Path(find_spec("sglang").origin).with_name("srt") / "managers"
+_SOURCES = Path(find_spec("sglang").origin).parent.parent
+_MANAGERS = _SOURCES / "sglang/srt/managers"
 
 
 class _Mocks(ModuleType):
@@ -34,7 +37,7 @@ class _Mocks(ModuleType):
     def __getattr__(self, name):
         if name.startswith("__"):
             raise AttributeError(name)
-        return type(name, (), {}) if "Mixin" in name else MagicMock()
+        return type(name, (), {}) if "Mixin" in name or name == "BasePrefixCache" else MagicMock()
 
 
 def _imported(file):
@@ -45,12 +48,18 @@ def _imported(file):
     with pytest.MonkeyPatch.context() as patch:
         for name, each in {spec.name: module, **{name: _Mocks(name) for name in names}}.items():
             patch.setitem(sys.modules, name, each)
+        patch.setattr("msgspec.msgpack.Decoder", MagicMock())  # it takes no mock for a type
         spec.loader.exec_module(module)
     return module
 
 
-_REAL = _imported(_MANAGERS / "scheduler.py")
-_Flusher = _imported(_MANAGERS / "scheduler_components/flush_wrapper.py").SchedulerFlushWrapper
+_FILES = {
+    name: _imported(_SOURCES / f"{name.replace('.', '/')}.py")
+    for name in dict.fromkeys(part.module_name for part in SglangPart)
+}
+"""SGLang's own code for each module that has a private part."""
+_REAL = _FILES[SglangPart.SCHEDULER.module_name]
+_Flusher = _FILES[SglangPart.PROBE.module_name].SchedulerFlushWrapper
 vars(_REAL).update(
     DisaggregationMode=Mode,
     get_parallel=lambda: PARALLEL,
@@ -61,19 +70,25 @@ vars(_REAL).update(
 )
 
 
+def install_files(monkeypatch):
+    """Make this process a server's, with SGLang's own code for all of kvlane's private parts."""
+    for name, module in _FILES.items():
+        monkeypatch.setitem(sys.modules, name, module)
+        monkeypatch.setitem(sys.modules, module.__name__, module)  # where its source is sought
+    monkeypatch.setattr(weights, "_wrap_updater", lambda: None)  # nothing would undo it
+
+
 def install(monkeypatch):
-    """Stand in for the modules that need a server's dependencies."""
-    messages = "AbortReq", "PauseGenerationReqInput", "ContinueGenerationReqInput"
-    for name, module in {
-        "managers.io_struct": SimpleNamespace(**dict.fromkeys(messages, SimpleNamespace)),
-        "mem_cache.base_prefix_cache": MagicMock(),
-    }.items():
-        monkeypatch.setitem(sys.modules, f"sglang.srt.{name}", module)
+    """Do the same, but with stand-ins for the messages."""
+    install_files(monkeypatch)
+    names = "AbortReq", "PauseGenerationReqInput", "ContinueGenerationReqInput"
+    messages = SimpleNamespace(**dict.fromkeys(names, SimpleNamespace))
+    messages.ClearHiCacheReqOutput = ClearHiCacheReqOutput
+    monkeypatch.setitem(sys.modules, SglangPart.ABORT.module_name, messages)
     monkeypatch.setattr("sglang.srt.runtime_context.get_parallel", lambda: PARALLEL)
 
 
-class BasePrefixCache:
-    __module__ = "sglang.stand_in"
+class BasePrefixCache(_FILES[SglangPart.TREE.module_name].BasePrefixCache):
     resets = polls_to_back_up = 0
     ongoing_write_through = ongoing_load_back = ()
     enable_storage = True
@@ -108,6 +123,9 @@ class BasePrefixCache:
         return True
 
 
+BasePrefixCache.__abstractmethods__ = frozenset()
+
+
 class ClearHiCacheReqOutput:
     success = True
 
@@ -139,7 +157,6 @@ def _request(name):
 
 
 class Scheduler(_REAL.Scheduler):
-    __module__ = "sglang.stand_in"
     disaggregation_mode, enable_hierarchical_cache = Mode.NULL, True
     last_batch = chunked_req = dllm_config = max_queued_requests = uocr_runtime = None
     decode_offload_manager = hisparse_coordinator = deferred_responses = _pause_started_at = None

@@ -14,7 +14,7 @@ from sglang.srt.runtime_context import get_context
 
 from host_driver.integrations import folder_name
 from host_driver.integrations.file_history import claim
-from host_driver.integrations.releases import SGLANG_SCHEDULER
+from host_driver.integrations.private_parts.sglang import SglangPart
 from host_driver.integrations.sglang import weights as sglang_weights
 from tests.support.waiting import wait_until
 
@@ -36,9 +36,9 @@ def scheduler(monkeypatch):
         def __init__(self, load):
             load()
 
-    module = ModuleType(SGLANG_SCHEDULER)
+    module = ModuleType(SglangPart.SCHEDULER.module_name)
     module.Scheduler = Scheduler
-    monkeypatch.setitem(sys.modules, SGLANG_SCHEDULER, module)
+    monkeypatch.setitem(sys.modules, SglangPart.SCHEDULER.module_name, module)
     monkeypatch.setattr(folder_name, "_notes", {})
     monkeypatch.setattr(plugins, "_plugins_loaded", False)
     plugins.load_plugins()

@@ -14,10 +14,12 @@ import pytest
 
 from host_driver import AdminClient
 from host_driver.integrations.lmcache_terms import MARK
+from host_driver.integrations.private_parts.lmcache import LmcacheConnectorPart
 from kvlane.errors import ConfigError
 from kvlane_tools.bench.paced.pace import BLOCK_TOKENS, CACHE_TOKENS, Pace
 from kvlane_tools.bench.paced.stamps import StampedText
 from kvlane_tools.bench.peers.tiers import CONNECTORS_FOLDER, TierStarter
+from tests.engines.removed_parts import refused_without
 from tests.support.agent_process import AgentProcess
 from tests.support.waiting import wait_until
 
@@ -85,6 +87,10 @@ def check_clears(folder: Path, undo: ExitStack) -> None:
     assert computed(elsewhere, PROMPT + [7] * 600) == 601
 
     scheduler = engine._core.scheduler
+    bind = scheduler.connector.bind_gpu_block_pool
+    for part in LmcacheConnectorPart:
+        with refused_without(part):
+            bind(scheduler.kv_cache_manager.block_pool)
     scheduler.cache_config.cache_dtype = "turboquant_k8v4"
     with pytest.raises(ConfigError, match="turboquant_k8v4 cannot be tested for NaN"):
         scheduler.connector.bind_kv_cache_manager(scheduler.kv_cache_manager)

@@ -12,12 +12,10 @@ from vllm.v1.structured_output import StructuredOutputManager
 from host_driver.integrations.private_parts.vllm import VllmPart
 from host_driver.integrations.vllm import KvlaneConnector, KvlaneTier, plugin
 from kvlane.errors import ConfigError
-from tests.engines.removed_parts import refused_without, removed
+from tests.engines.removed_parts import each_part, refused_without, removed
 from tests.engines.vllm.cache_groups import cache_of
 from tests.engines.vllm.engines import BLOCK_TOKENS
 from tests.engines.vllm.real_config import config_of
-
-each_part = pytest.mark.parametrize("part", VllmPart, ids=lambda part: part.name)
 
 
 @pytest.fixture(scope="module")
@@ -26,7 +24,7 @@ def engine(model):
     return SimpleNamespace(config=config_of(model), cache=cache)
 
 
-@each_part
+@each_part(VllmPart)
 def test_a_release_without_a_part_is_refused_by_name(part, engine):
     for role in KVConnectorRole:
         with refused_without(part):
@@ -35,7 +33,7 @@ def test_a_release_without_a_part_is_refused_by_name(part, engine):
         KvlaneTier(None)
 
 
-@each_part
+@each_part(VllmPart)
 def test_the_plugin_stops_no_engine_that_lacks_a_part(part, monkeypatch):
     for each in VllmPart.LOAD_PLUGINS, VllmPart.CONFIGURE, VllmPart.OPEN_EMBEDDINGS:
         monkeypatch.setattr(each.owner(), each.member, each.get())  # undoes the plugin's wrappers

@@ -6,31 +6,32 @@ changes the first ids likewise, on which the hash of every chunk builds.
 
 from __future__ import annotations
 
+import logging
 import struct
-from functools import cache, wraps
+from functools import cache
 from hashlib import blake2b
-from importlib import import_module
 from typing import Any
 
-from host_driver.integrations.releases import LMCACHE
+from host_driver.integrations.private_parts.lmcache import LmcacheConnectorPart
+from host_driver.integrations.private_parts.vllm import VllmPart
 from host_driver.integrations.vllm.keys.adapters import AdapterSuffixes
+from kvlane.errors import ConfigError
 
 _MARKS = struct.Struct("<4I")
 _LARGEST_ID = (1 << 31) - 1
 
+_logger = logging.getLogger(__name__)
+
 
 @cache
-@LMCACHE.fitting()
 def keep_adapters_apart() -> None:
-    """Wrap LMCache's record of a request, and vLLM's load of an adapter."""
-    tracker = import_module("lmcache.integration.vllm.lmcache_mp_metadata").LMCacheMPRequestTracker
-    if "mm_adjusted_prompt_ids" not in tracker.__annotations__:
-        raise LMCACHE.misfit("its keys cannot be made to name LoRA adapters")
-    core = import_module("vllm.v1.engine.core").EngineCore
-    track, add_lora, suffixes = tracker.__init__, core.add_lora, AdapterSuffixes()
+    """Wrap LMCache's record of a request, and vLLM's load of an adapter.
 
-    @wraps(track)
-    def track_and_mark(self: Any, request: Any, *args: Any, **kwargs: Any) -> None:
+    A release that lacks them is refused later, and only if its server turns out to use kvlane.
+    """
+    suffixes = AdapterSuffixes()
+
+    def track_and_mark(track: Any, self: Any, request: Any, *args: Any, **kwargs: Any) -> None:
         track(self, request, *args, **kwargs)
         if suffix := suffixes.of(request.lora_request):
             marks = _MARKS.unpack(blake2b(suffix, digest_size=_MARKS.size).digest())
@@ -39,9 +40,13 @@ def keep_adapters_apart() -> None:
                 ids[at] ^= mark & _LARGEST_ID
             self.mm_adjusted_prompt_ids = ids
 
-    @wraps(add_lora)
-    def note_and_add(self: Any, lora_request: Any) -> Any:
+    def note_and_add(add_lora: Any, self: Any, lora_request: Any) -> Any:
         suffixes.note_load(lora_request)
         return add_lora(self, lora_request)
 
-    tracker.__init__, core.add_lora = track_and_mark, note_and_add
+    try:
+        LmcacheConnectorPart.HASHED_IDS.owner()
+        LmcacheConnectorPart.NEW_TRACKER.wrap(track_and_mark)
+        VllmPart.ADD_LORA.wrap(note_and_add)
+    except (ConfigError, ImportError) as error:
+        _logger.warning("kvlane: LMCache's keys name no LoRA adapter. %s", error)

@@ -44,8 +44,8 @@ class Parents:
         """Give each child its own handshake. vLLM 0.32 gives the first child's to all."""
         if not hasattr(multi_connector, "MultiKVConnectorHandshakeMetadata"):
             for parent in self._each:
-                parent.get_handshake_metadata = partial(_collect_handshakes, parent)
-                parent.set_xfer_handshake_metadata_pp_aware = partial(_deliver_handshakes, parent)
+                VllmPart.COLLECT.wrap(partial(_collect_handshakes, parent), parent)
+                VllmPart.DELIVER.wrap(partial(_deliver_handshakes, parent), parent)
 
 
 def register_by_name(connector: type) -> None:
@@ -57,13 +57,13 @@ def register_by_name(connector: type) -> None:
         KVConnectorFactory.register_connector(name, connector.__module__, name)
 
 
-def _collect_handshakes(parent: Any) -> _Handshakes | None:
+def _collect_handshakes(parent: Any, _original: Any) -> _Handshakes | None:
     made = enumerate(child.get_handshake_metadata() for child in parent.sub_connectors)
     by_child = {at: handshake for at, handshake in made if handshake is not None}
     return _Handshakes(by_child) if by_child else None
 
 
-def _deliver_handshakes(parent: Any, by_rank: Mapping[Rank, _Handshakes]) -> None:
+def _deliver_handshakes(parent: Any, _original: Any, by_rank: Mapping[Rank, _Handshakes]) -> None:
     for at, child in enumerate(parent.sub_connectors):
         own = {rank: each.by_child[at] for rank, each in by_rank.items() if at in each.by_child}
         child.set_xfer_handshake_metadata_pp_aware(own)

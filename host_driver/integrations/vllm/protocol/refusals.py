@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 from vllm.utils.hashing import get_hash_fn_by_name
 from vllm.v1.core.kv_cache_utils import resolve_none_hash_seed
 
-from host_driver.integrations.private_parts.vllm import BEFORE_NEW_PARTS
 from host_driver.integrations.releases import VLLM
 from kvlane.errors import ConfigError
 
@@ -101,7 +100,7 @@ FOR_TIER = [
         lambda engine: (
             engine.parallel_config.distributed_executor_backend == "ray"
             and engine.parallel_config.world_size > 1
-            and VLLM.version.startswith(BEFORE_NEW_PARTS)
+            and VLLM.is_before("0.36")
         ),
         "the tier sees vLLM's CPU cache only on its own machine, and Ray may put ranks on others; "
         "use --distributed-executor-backend mp, vLLM 0.36 or the connector",

@@ -85,6 +85,11 @@ def test_errors_that_no_release_causes_stay(
     assert type(caught.value) is kind
 
 
+def test_releases_are_compared_by_their_numbers() -> None:
+    assert all(map(ENGINE.is_before, ("3.0.1", "3.1rc1", "10.0")))
+    assert not any(map(ENGINE.is_before, ("3", "3.0", "2.10")))
+
+
 def test_an_engine_that_is_not_installed_is_an_import_error() -> None:
     absent = Engine("Absent", "absent_engine", ("1.0",))
     assert absent.version == ""
