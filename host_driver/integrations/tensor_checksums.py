@@ -8,7 +8,8 @@ hashed. A change goes unnoticed only if it cancels out in every row and in every
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 import torch
 from blake3 import blake3
@@ -34,6 +35,29 @@ def checksum_of(tensors: Iterable[tuple[str, torch.Tensor]]) -> bytes:
     for own in parts.values():  # one copy for each device, because each copy waits for it
         hasher.update(torch.cat(own).cpu().numpy().data)
     return hasher.digest(_CHECKSUM_BYTES)
+
+
+class Experts(NamedTuple):
+    """One rank's experts of a layer, which a load balancer (EPLB) moves between ranks."""
+
+    numbers: Sequence[int]
+    """The expert in each row. Further rows hold shared experts."""
+    tensors: Sequence[torch.Tensor]
+
+
+def checksums_by_expert(
+    tensors: Iterable[tuple[str, torch.Tensor]], layers: Mapping[str, Experts]
+) -> tuple[bytes, list[tuple[str, str]]]:
+    """Return the checksum of the tensors that stay, and the name and checksum of each expert."""
+    moving = {each.data_ptr(): each.nbytes for layer in layers.values() for each in layer.tensors}
+    if moving:
+        tensors = [(name, t) for name, t in tensors if t.nbytes > moving.get(t.data_ptr(), -1)]
+    experts = []
+    for name, (numbers, own) in layers.items():
+        for row, parts in enumerate(zip(*own, strict=True)):
+            expert = numbers[row] if row < len(numbers) else f"shared {row}"
+            experts.append((f"{name} {expert}", checksum_of(("", part) for part in parts).hex()))
+    return checksum_of(tensors), experts
 
 
 def _bytes_of(tensor: torch.Tensor) -> torch.Tensor:

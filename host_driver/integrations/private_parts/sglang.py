@@ -9,6 +9,7 @@ from host_driver.integrations.private_parts.table import Part
 from host_driver.integrations.releases import SGLANG
 
 _SCHEDULER = "sglang.srt.managers.scheduler"
+_EPLB = "sglang.srt.eplb.expert_location"
 _FLUSHER = "sglang.srt.managers.scheduler_components.flush_wrapper"
 _MESSAGES = "sglang.srt.managers.io_struct"
 _TREE = "sglang.srt.mem_cache.base_prefix_cache"
@@ -41,6 +42,8 @@ class SglangPart(Part):
     # Other names that are used only after a clear, or are read with a default.
     ABORT = _MESSAGES, "AbortReq", "to tell all ranks of a clear"
     CLEAR_ANSWER = _MESSAGES, "ClearHiCacheReqOutput", "to report a refused clear"
+    EXPERT_PLACES = _EPLB, "get_global_expert_location_metadata", "to find the experts that move"
+    EXPERT_SLOTS = _EPLB, "ExpertLocationMetadata.physical_to_logical_map_cpu", "to name them"
     PREFETCH = _SCHEDULER, "Scheduler._prefetch_kvcache", "to load again after a flush"
     PAUSE_STATE = _SCHEDULER, "Scheduler.pause_state", "to keep a user's pause", ">=1.0.1"
     IS_PAUSED = _SCHEDULER, "Scheduler._engine_paused", "to keep a user's pause", "<1.0.1"

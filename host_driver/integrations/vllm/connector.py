@@ -31,6 +31,7 @@ from host_driver.integrations.releases import VLLM
 from host_driver.integrations.vllm.keys.cacheable import cacheable_under
 from host_driver.integrations.vllm.keys.describe import describe_rank, heads_of
 from host_driver.integrations.vllm.keys.model_identity import folder_name_of
+from host_driver.integrations.vllm.keys.server_weights import ServerWeights
 from host_driver.integrations.vllm.keys.weights import Weights
 from host_driver.integrations.vllm.load_rule.rule import EngineShape
 from host_driver.integrations.vllm.patches.calling_engine import CallingEngine
@@ -40,6 +41,7 @@ from host_driver.integrations.vllm.patches.control_calls import (
     follow_weights,
     has_no_used_blocks,
 )
+from host_driver.integrations.vllm.patches.other_ranks import follow_server, has_foreign_experts
 from host_driver.integrations.vllm.patches.siblings import Parents, register_by_name
 from host_driver.integrations.vllm.protocol import refusals
 from host_driver.integrations.vllm.protocol.connectors import (
@@ -103,6 +105,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         self._place: Rank = (0, 0)
         self._turns: list[dict[Rank, Turn]] = []
         self._weights: Weights | None = None
+        self._server: ServerWeights | None = None
         self._unreported_name: FolderName | None = None
         self._reports: list[WeightsReport] = []
         self._gauges: dict[str, float] = {}
@@ -125,6 +128,8 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
             self._engine = CallingEngine()
             follow_weights(self._engine, self._doubt_weights, self._follow_own_reset)
             follow_adapters(self._engine, self._note_adapter)
+            if has_foreign_experts(vllm_config):
+                self._server = follow_server(self._engine, vllm_config, self._doubt_weights)
 
     @classmethod
     def requires_piecewise_for_cudagraph(cls, extra_config: dict[str, Any]) -> bool:
@@ -220,10 +225,11 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
 
     def wait_for_save(self) -> None:
         """Begin this step's saves. The scheduler holds their blocks until they have ended."""
-        plan = self._get_connector_metadata().plan
+        told = self._get_connector_metadata()
+        is_right = told.has_planned_weights is None or told.has_planned_weights()
         saves = []
-        for run in plan.saves:
-            turn = plan.turns[run.group].get(self._place)
+        for run in told.plan.saves:
+            turn = told.plan.turns[run.group].get(self._place) if is_right else None
             saves.append(own_part(run, turn, self._groups.each[run.group].block_tokens))
         self._working().begin_saves(StepPlan(saves=saves))
 
@@ -374,7 +380,12 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         if plan.loads:
             # vLLM then starts them before the step. Behind it, they would end one step later.
             scheduler_output.has_sync_kv_loads = True
-        return StepMetadata(plan)
+        if self._server is None:
+            return StepMetadata(plan)
+        plan.reset, epoch = 0, self._scheduling().epoch  # the whole server answers, not the workers
+        if epoch.is_asked and (checksums := self._server.checksums()):
+            self._hear_weights(epoch.as_reports(checksums))
+        return StepMetadata(plan, self._server.guard() if plan.saves else None)
 
     @VLLM.fitting()
     def update_connector_output(self, connector_output: Any) -> None:
@@ -391,9 +402,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
             side.saves_ended(news.tickets)
             side.generations_reported(news.generations)
             side.epoch.add_folder_names(news.folder_names)
-            has_new_keys = side.weights_reported(news.weights)
-            if has_new_keys and self._announcer:
-                self._announcer.clear()
+            self._hear_weights(news.weights)
 
     @VLLM.fitting()
     def request_finished_all_groups(
@@ -484,6 +493,11 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
             if half is not None:
                 half.close()
         self._scheduler = self._worker = None
+
+    def _hear_weights(self, reports: list[WeightsReport]) -> None:
+        has_new_keys = self._scheduling().weights_reported(reports)
+        if has_new_keys and self._announcer:
+            self._announcer.clear()
 
     def _doubt_weights(self) -> None:
         if self._scheduler:

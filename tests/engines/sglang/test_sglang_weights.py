@@ -15,8 +15,11 @@ import torch
 from tests.engines.sglang.host_pools import host_pool  # first, for its stand-in
 
 # isort: split
+from sglang.srt import runtime_context
+from sglang.srt.eplb import expert_location
 from sglang.srt.runtime_context import get_context
 
+from host_driver.integrations.sglang import checksums
 from host_driver.integrations.sglang import weights as sglang_weights
 from tests.engines.sglang.storages import attach, page_hashes
 
@@ -147,6 +150,35 @@ def test_weights_that_are_half_updated_are_not_shared(keys_after):
         server.updater.update_weights_from_tensor(MagicMock(selector="all", weight_version="2"))
 
     assert keys_after(begin)[-1] != keys_after(begin)[-1]
+
+
+def name_of_two_ranks(monkeypatch, slots, values):
+    """Name a server whose ranks have the experts ``slots``, each filled with its value."""
+    table = torch.tensor([slots])
+    places = SimpleNamespace(physical_to_logical_map_cpu=table, ep_size=2)
+    store, here = torch.distributed.HashStore(), SimpleNamespace(moe_ep_rank=0)
+    with get_context().override_server_args(), monkeypatch.context() as patch:
+        get_context().override("test", enable_eplb=True)
+        patch.setattr(expert_location, "get_global_expert_location_metadata", lambda: places)
+        patch.setattr(runtime_context, "get_parallel", lambda: here)
+        patch.setattr(checksums, "group_store", lambda: store)
+        patch.setattr(torch.distributed, "get_rank", lambda: here.moe_ep_rank)
+        patch.setattr(torch.distributed, "get_world_size", lambda: 2)
+        for here.moe_ep_rank, own in enumerate(table.view(2, -1)):
+            experts, runner = torch.tensor(values)[own, None].repeat(1, 4), MagicMock()
+            runner.model.state_dict.return_value = {"norm": torch.ones(2), "experts": experts}
+            runner.model.routed_experts_weights_of_layer = {0: [experts]}
+            updater, rank = MagicMock(draft_worker=None), checksums.RankChecksums()
+            updater.tp_worker.weight_update_runners.return_value = [("target", runner)]
+            rank.end(updater)
+        return rank.name()
+
+
+def test_servers_share_equal_experts_wherever_these_sit(monkeypatch):
+    plain = name_of_two_ranks(monkeypatch, [0, 1, 2, 0], [5, 6, 7])
+    assert name_of_two_ranks(monkeypatch, [2, 1, 1, 0], [5, 6, 7]) == plain
+    others = [name_of_two_ranks(monkeypatch, [0, 1, 2, 0], each) for each in ([5, 6, 8], [5, 7, 6])]
+    assert len({None, plain, *others}) == 4
 
 
 _RANK = """

@@ -19,6 +19,7 @@ WITHOUT_KERNELS = (
     "test_cleared_engines.py",
     "test_device_keys.py",
     "test_engine_events.py",
+    "test_experts.py",
     "test_float_layouts.py",
     "test_judged_fields.py",
     "test_judged_methods.py",

@@ -110,6 +110,18 @@ class Epoch:
         self._asked = self._question
         return self._question if is_new else 0
 
+    @property
+    def is_asked(self) -> bool:
+        """Whether the reports for a question that was taken are still due."""
+        return not self.is_known and self._asked == self._question
+
+    def as_reports(self, checksums: Iterable[bytes]) -> list[WeightsReport]:
+        """Let each worker report a whole server's checksums. Only the last one is an answer."""
+        *earlier, last = checksums
+        told = [(0, each) for each in earlier] + [(self._question, last)]
+        ranks = [(0, worker) for worker in range(self._workers)]
+        return [WeightsReport(number, rank, each) for number, each in told for rank in ranks]
+
     def hear(self, reports: Iterable[WeightsReport]) -> None:
         """Record the workers' reports, and set the epoch with the last."""
         for report in reports:

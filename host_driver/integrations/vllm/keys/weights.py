@@ -4,12 +4,23 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
-from host_driver.integrations.tensor_checksums import checksum_of
+from host_driver.integrations.tensor_checksums import checksums_by_expert
 from host_driver.integrations.vllm.keys.epoch import private_epoch
+from host_driver.integrations.vllm.keys.experts import moving_experts
 
 _logger = logging.getLogger(__name__)
+
+
+class WeightParts(NamedTuple):
+    """The checksums of one worker's weights."""
+
+    fixed: str
+    """That of all weights that stay in their place."""
+    experts: list[tuple[str, str]]
+    """The name and the checksum of each expert that may move."""
+    placement: str
 
 
 class Weights:
@@ -20,29 +31,33 @@ class Weights:
         self._packed = _packed_layers(get_model())
         self._packing = b""
         """Stands for packed weights that were loaded after the start."""
-        self._first = self._checksum()
+        self.first = self.parts()
 
     def change(self) -> bytes:
         """Return the checksum, or nothing for the weights of the start. It is random if unknown."""
-        checksum = self._checksum()
-        return b"" if checksum == self._first else checksum
+        parts = self.parts()
+        return b"" if parts == self.first else repr(parts).encode()
 
-    def _checksum(self) -> bytes:
+    def parts(self) -> WeightParts:
+        """Take the checksums. Those of weights that cannot be read are random."""
         model = self._get_model()
         if (packed := _packed_layers(model)) != self._packed:
             self._packed, self._packing = packed, _unknown("vLLM has packed them anew")
         try:
-            return checksum_of(model.state_dict().items()) + self._packing
-        except (RuntimeError, TypeError, AttributeError) as error:
-            return _unknown(error)
+            layers, placement = moving_experts(model)
+            fixed, experts = checksums_by_expert(model.state_dict().items(), layers)
+            return WeightParts((fixed + self._packing).hex(), experts, placement)
+        except (RuntimeError, TypeError, AttributeError, ValueError) as error:
+            return WeightParts(_unknown(error).hex(), [], "")
 
 
-def change_in(worker: Any) -> bytes:
-    """Run in a worker: ``Weights.change`` since the first call."""
-    if (weights := getattr(worker, "kvlane_weights", None)) is None:
-        worker.kvlane_weights = Weights(worker.get_model)
-        return b""
-    return bytes(weights.change())
+def parts_in(worker: Any) -> WeightParts:
+    """Run in a worker: check its weights."""
+    weights: Weights | None = getattr(worker, "kvlane_weights", None)
+    if weights is None:
+        weights = worker.kvlane_weights = Weights(worker.get_model)
+        return weights.first
+    return weights.parts()
 
 
 def _unknown(cause: object) -> bytes:

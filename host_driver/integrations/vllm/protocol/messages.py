@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from vllm.distributed.kv_transfer.kv_connector.v1.base import (
@@ -24,6 +24,8 @@ class StepMetadata(KVConnectorMetadata):
     """The message that the scheduler sends to the workers with each step."""
 
     plan: StepPlan
+    has_planned_weights: Callable[[], bool] | None = None
+    """Tells after the forward pass that no other data-parallel rank has changed its experts."""
 
 
 @dataclass

@@ -5,25 +5,26 @@ It calls the workers through the engine's executor, and waits for their checksum
 
 from __future__ import annotations
 
+from typing import Any
+
 from host_driver.integrations.folder_name import FolderName
 from host_driver.integrations.vllm.keys.epoch import Epoch
-from host_driver.integrations.vllm.keys.weights import change_in
 from host_driver.integrations.vllm.patches.calling_engine import CallingEngine
 from host_driver.integrations.vllm.patches.control_calls import follow_weights, has_no_used_blocks
-from host_driver.integrations.vllm.protocol.plan import WeightsReport
+from host_driver.integrations.vllm.patches.other_ranks import follow_server
 
 
 class TierEpoch:
     """The epoch of a tier."""
 
-    def __init__(self, engine: CallingEngine, folder_name: FolderName) -> None:
+    def __init__(self, engine: CallingEngine, config: Any, folder_name: FolderName) -> None:
         self._folder_name = folder_name
-        self._scheduler, self._core = engine.scheduler, engine.core
+        self._scheduler = engine.scheduler
         self._epoch = Epoch(workers=1)
         self._is_wanted = False
         # A reset of the GPU's cache alone leaves the former blocks in vLLM's CPU cache.
         follow_weights(engine, self._epoch.doubt, self._epoch.doubt)
-        self._change()
+        self._weights = follow_server(engine, config, self._epoch.doubt)
 
     @property
     def suffix(self) -> bytes:
@@ -39,6 +40,11 @@ class TierEpoch:
         """Whether ``suffix`` fits the weights. If not, the next ``settle`` checks them."""
         self._is_wanted = not self._epoch.is_known
         return self._epoch.is_known
+
+    def may_store(self) -> bool:
+        """Like ``is_ready``. Another rank's weights may have changed even during the last step."""
+        self._weights.poll()
+        return self.is_ready()
 
     def reset(self) -> None:
         """Follow a reset of vLLM's CPU cache."""
@@ -56,10 +62,5 @@ class TierEpoch:
         """
         if self._is_wanted and not self._scheduler.pause_state:
             self._is_wanted = False
-            if question := self._epoch.take_question():
-                self._epoch.hear([WeightsReport(question, (0, 0), self._change())])
-
-    def _change(self) -> bytes:
-        """Join the workers' checksums; the result is empty for the weights of the start."""
-        changes: list[bytes] = self._core.model_executor.collective_rpc(change_in)
-        return repr(changes).encode() if any(changes) else b""
+            if not self._epoch.is_known and (checksums := self._weights.checksums()):
+                self._epoch.hear(self._epoch.as_reports(checksums))

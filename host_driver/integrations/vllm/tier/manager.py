@@ -73,7 +73,7 @@ class KvlaneTier(base.SecondaryTierManager):
         namespace = describe_tier(engine, cache, offloading_spec, self.block_size_bytes, settings)
         floats = row_layouts(engine, cache, offloading_spec.config)
         self._requests = TierRequests(caller.scheduler)
-        self._epoch = TierEpoch(caller, folder_name_of(engine, settings.weights_version))
+        self._epoch = TierEpoch(caller, engine, folder_name_of(engine, settings.weights_version))
         salt, driver = settings.salt.encode(), settings.driver
         if events.enable_kv_cache_events and not events.self_describing_kv_events:
             _logger.warning("kvlane: routers need tokens in events; set self_describing_kv_events")
@@ -124,7 +124,7 @@ class KvlaneTier(base.SecondaryTierManager):
     def submit_store(self, job_metadata: Any) -> None:
         """Begin to store rows, unless their request is not cached or their weights are unknown."""
         is_cacheable = job_metadata.req_context.req_id in self._requests
-        self._submit(job_metadata, is_load=False, has_rows=is_cacheable and self._epoch.is_ready())
+        self._submit(job_metadata, is_load=False, has_rows=is_cacheable and self._epoch.may_store())
 
     def submit_load(self, job_metadata: Any) -> None:
         """Begin to load rows, if vLLM's CPU cache has room for them."""
