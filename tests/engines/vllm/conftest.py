@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,11 @@ else:
     from tests.engines.make_model import main as make_model
     from tests.engines.vllm.conversations import Transcript, hold_conversations
     from tests.engines.vllm.engines import Engine, NewEngine
+
+    @pytest.fixture(scope="session", autouse=True)
+    def plugin() -> None:
+        """Load the plugin first: a test's patch that ends would take its wrappers along."""
+        import_module("vllm.engine.arg_utils").load_general_plugins()
 
     @pytest.fixture(autouse=True)
     def unset_state_layout(monkeypatch: pytest.MonkeyPatch) -> None:
