@@ -18,6 +18,7 @@ from lmcache.v1.distributed.internal_api import L2StoreResult
 from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
 from numpy.typing import NDArray
 
+from host_driver.integrations.amd_gpus import amd_generation
 from host_driver.integrations.engine_pipeline import element_type, engine_root, quantiser_of
 from host_driver.integrations.lmcache.bookkeeping import Holding, Holdings, Locks
 from host_driver.integrations.lmcache.clears import MemoryClears
@@ -60,7 +61,7 @@ class KvlaneL2Adapter(L2AdapterInterface):
         namespace, pipeline = settings.namespace, settings.driver.pipeline
         root = engine_root(namespace, settings.salt.encode(), pipeline)
         tenant = settings.tenant if settings.tenant_by_salt else None
-        self._maker = KeyMaker(root, settings.kv_dtype, tenant)
+        self._maker = KeyMaker(root, settings.kv_dtype, tenant, amd_generation())
         self._kv_dtype = settings.kv_dtype
         self._typed_models: set[str] = set()
         """The models for which a lookup has named another type than that of states."""

@@ -9,7 +9,6 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from host_driver.integrations.amd_gpus import amd_generation
 from host_driver.integrations.key_batches import adopted_keys
 from kvlane.capsule import KeyArray
 from kvlane.customers import customer_id, mark_keys
@@ -52,12 +51,14 @@ class ObjectKey(Protocol):
 class KeyMaker:
     """Makes block keys from the full value of every field. Thread-safe."""
 
-    def __init__(self, root: bytes, kv_dtype: str = "", tenant: str | None = None) -> None:
-        """``kv_dtype`` is the element type that ``root`` names, if any.
+    def __init__(
+        self, root: bytes, kv_dtype: str = "", tenant: str | None = None, gpu: str = ""
+    ) -> None:
+        """``kv_dtype`` is the element type that ``root`` names, if any. ``gpu`` names raw bytes.
 
         With a ``tenant``, which may be empty, each key carries the customer of its salt.
         """
-        self._root, self._tenant, self._gpu = root, tenant, amd_generation()
+        self._root, self._tenant, self._gpu = root, tenant, gpu
         self._usual_types = {*_USUAL_TYPES, kv_dtype}
         self._types: dict[tuple[str, int], str] = {}
         """The end of the scope of each model and group: unusual element types, and the GPU."""

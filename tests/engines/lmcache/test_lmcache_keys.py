@@ -107,13 +107,10 @@ def test_types_of_one_size_do_not_share_objects(
 
 
 @pytest.mark.parametrize(("dtype", "kinds"), [(torch.uint8, 3), (torch.bfloat16, 1)], ids=str)
-def test_amds_generations_share_no_raw_bytes(
-    monkeypatch: pytest.MonkeyPatch, dtype: torch.dtype, kinds: int
-) -> None:
+def test_amds_generations_share_no_raw_bytes(dtype: torch.dtype, kinds: int) -> None:
     (key,), made = object_keys(1), set()
     for generation in ("", "gfx942", "gfx950"):
-        monkeypatch.setattr(keys_module, "amd_generation", generation.__str__)
-        maker = keys_module.KeyMaker(bytes(32), "fp8_e4m3")
+        maker = keys_module.KeyMaker(bytes(32), "fp8_e4m3", gpu=generation)
         maker.learn_types(key.model_name, key.object_group_id, [dtype])
         made.add(maker.keys_of([key]).tobytes())
     assert len(made) == kinds
