@@ -18,6 +18,7 @@ _POOL = "vllm.v1.core.block_pool"
 _RENDERER = "vllm.renderers.online_renderer"
 _REQUEST = "vllm.v1.request"
 _SCHEDULER = "vllm.v1.core.sched.interface"
+_STEPS = "vllm.v1.core.sched.scheduler"
 _WORKER = "vllm.v1.worker.worker_base"
 
 
@@ -39,6 +40,9 @@ class VllmPart(Part):
     CALL_WORKERS = _CORE, "EngineCore.collective_rpc", "to check the weights after an update"
     DUMMY_BATCH = _CORE, "EngineCore.execute_dummy_batch", "to check an idle rank's experts"
     RESET = _CORE, "EngineCore.reset_prefix_cache", "to check the weights after a reset"
+    PAUSE = _CORE, "EngineCore.pause_scheduler", "to end transfers in the user's process"
+    STEP = _CORE, "EngineCore.step", "to pass on outputs from before a reset"
+    OVERLAPPED_STEP = _CORE, "EngineCore.step_with_batch_queue", "to pass on those outputs too"
     SET_PAUSE = _SCHEDULER, "SchedulerInterface.set_pause_state", "to check the weights after it"
     SCHEDULE = _SCHEDULER, "SchedulerInterface.schedule", "to follow a clear before a step"
     ALLOCATE = _MANAGER, "KVCacheManager.allocate_slots", "to see hits of doubtful blocks"
@@ -49,6 +53,14 @@ class VllmPart(Part):
     CONFIGURE = "vllm.engine.arg_utils", "EngineArgs.create_engine_config", "to note the files"
     LOAD_PLUGINS = "vllm.plugins", "load_general_plugins", "to note the files in each process"
     OPEN_EMBEDDINGS = _CONFIG, "VllmConfig._resolve_mm_embedding_inputs", "to keep them closed"
+
+    # What ends the transfers before a reset.
+    SERVER_CORE = _CORE, "EngineCoreProc", "to see who steps the engine"
+    SERVER_STEP = _CORE, "EngineCoreProc._process_engine_step", "to end transfers in a server"
+    NEXT_STEP = _CORE, "EngineCore.step_fn", "to end transfers in the user's process"
+    QUEUED_STEPS = _CORE, "EngineCore.batch_queue", "to end the steps before a reset"
+    LOADED = _STEPS, "Scheduler.finished_recving_kv_req_ids", "to drop loaded blocks in a reset"
+    FAILED_LOADS = _STEPS, "Scheduler.failed_recving_kv_req_ids", "to have their requests restart"
 
     # Names with an underscore.
     CACHE_CONFIG = _CONNECTOR, "KVConnectorBase_V1._kv_cache_config", "to find its own parents"

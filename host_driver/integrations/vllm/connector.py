@@ -43,6 +43,7 @@ from host_driver.integrations.vllm.patches.control_calls import (
 )
 from host_driver.integrations.vllm.patches.other_ranks import follow_server, has_foreign_experts
 from host_driver.integrations.vllm.patches.siblings import Parents, register_by_name
+from host_driver.integrations.vllm.patches.transfers import Transfers
 from host_driver.integrations.vllm.protocol import refusals
 from host_driver.integrations.vllm.protocol.connectors import (
     have_lost_blocks_computed,
@@ -126,6 +127,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         self._is_only_consumer = only_kvlane_consumes(vars(whole.kv_transfer_config))
         if role == KVConnectorRole.SCHEDULER:
             self._engine = CallingEngine()
+            Transfers(self._engine)
             follow_weights(self._engine, self._doubt_weights, self._follow_own_reset)
             follow_adapters(self._engine, self._note_adapter)
             if has_foreign_experts(vllm_config):
@@ -275,6 +277,8 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
     ) -> None:
         """Connect the scheduler, now that the namespaces of all workers are known."""
         ranks = ranks_of(metadata)
+        if self._scheduler:
+            return  # vLLM 0.36 repeats the handshake at each wake-up
         settings = self._settings
         transfer, manager = self._vllm_config.kv_transfer_config, self._kv_cache_manager
         links = self._links_for(ranks)
@@ -435,7 +439,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         if is_hashing and not self._engine.scheduler.pause_state:
             return True
         is_announcing = self._announcer is not None and self._announcer.is_busy
-        return is_announcing or bool(self._scheduler and self._scheduler.held)
+        return is_announcing or bool(self._scheduler and self._scheduler.is_transferring)
 
     def has_pending_block_frees(self) -> bool:
         """Whether a request that lacks blocks should wait for saves, instead of preempting."""

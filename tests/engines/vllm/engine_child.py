@@ -113,18 +113,6 @@ def figures(engine: LLM) -> dict[str, float]:
     }
 
 
-def reset(engine: LLM, patience_s: float = 30, **options: bool) -> bool:
-    """Empty vLLM's own cache. It refuses while the connector holds blocks that it still stores."""
-    deadline_s = time.monotonic() + patience_s
-    # An engine within this process steps only when it is told to.
-    core = getattr(engine.llm_engine.engine_core, "engine_core", None)
-    while core and core.scheduler.has_requests() and time.monotonic() < deadline_s:
-        engine.llm_engine.step()
-    while not (is_empty := engine.reset_prefix_cache(**options)) and time.monotonic() < deadline_s:
-        time.sleep(0.05)
-    return is_empty
-
-
 def main() -> None:
     """Answer until standard input ends."""
     # vLLM logs to standard output; answers go where it pointed before.
@@ -140,7 +128,7 @@ def main() -> None:
     engine = LLM(enforce_eager=True, disable_log_stats=False, seed=0, **options)
     commands = {
         "generate": Driver(engine).generate,
-        "reset": partial(reset, engine),
+        "reset": engine.reset_prefix_cache,
         "least_lead": partial(least_lead, engine),
         "block_tokens": lambda: engine.llm_engine.vllm_config.cache_config.block_size,
         "least_bytes": lambda **told: engine.collective_rpc("least_bytes", kwargs=told)[0],

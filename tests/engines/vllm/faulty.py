@@ -15,7 +15,7 @@ from pathlib import Path
 import numpy as np
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
 from vllm.v1.kv_offload.base import OffloadingWorker, TransferResult
-from vllm.v1.kv_offload.cpu.shared_offload_region import SharedOffloadRegion
+from vllm.v1.kv_offload.cpu import shared_offload_region
 from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
 
 from host_driver.integrations.vllm import KvlaneConnector, KvlaneTier
@@ -100,19 +100,31 @@ class CpuCopies(OffloadingWorker):
             for each in caches.tensors
         ]
         self._region, self._ended = region, []
+        self._first_pages = [self._pairs[refs[0].tensor_idx][0] for refs in caches.group_data_refs]
+
+    def _blocks(self, spec):
+        """Return the block ids, and their count in each group. vLLM 0.36 gives addresses."""
+        if hasattr(spec, "block_ids"):
+            return spec.block_ids, spec.group_sizes
+        counts, ids = spec.group_block_counts, []
+        parts = np.split(spec.ptrs, np.cumsum(np.multiply(counts, spec.group_data_ref_counts)))
+        for pages, addresses, count in zip(self._first_pages, parts, counts, strict=False):
+            ids += ((addresses[:count] - pages.data_ptr()) // pages.stride(0)).tolist()
+        return np.array(ids, int), counts
 
     def submit_store(self, job_id, src_spec, dst_spec):
         for pages, rows in self._pairs:
-            rows[dst_spec.chunk_ids.tolist()] = pages[src_spec.block_ids.tolist()]
+            rows[dst_spec.chunk_ids.tolist()] = pages[self._blocks(src_spec)[0].tolist()]
         self._ended.append(TransferResult(job_id, success=True))
         return True
 
-    def submit_load(self, job_id, src_spec, dst_spec):
-        is_tail = np.repeat([kind != FULL for kind in _kinds], dst_spec.group_sizes)
+    def submit_load(self, job_id, src_spec, dst_spec, expedited=False):
+        block_ids, counts = self._blocks(dst_spec)
+        is_tail = np.repeat([kind != FULL for kind in _kinds], counts)
         for pages, rows in self._pairs:
-            pages[dst_spec.block_ids.tolist()] = rows[src_spec.chunk_ids.tolist()]
+            pages[block_ids.tolist()] = rows[src_spec.chunk_ids.tolist()]
             if has_fault("zero"):
-                pages[dst_spec.block_ids[is_tail].tolist()] = 0
+                pages[block_ids[is_tail].tolist()] = 0
         self._ended.append(TransferResult(job_id, success=True))
         return True
 
@@ -123,6 +135,8 @@ class CpuCopies(OffloadingWorker):
     def wait(self, job_ids):
         """Each copy has ended when its call returns."""
 
+    make_compute_wait = wait
+
     def shutdown(self):
         self._pairs = []
         self._region.cleanup()
@@ -130,11 +144,13 @@ class CpuCopies(OffloadingWorker):
 
 class CpuTiering(TieringOffloadingSpec):
     def get_worker(self, kv_caches):
-        region = SharedOffloadRegion(
+        segments = getattr(shared_offload_region, "REGION_SEGMENTS", None)  # from vLLM 0.36 on
+        region = shared_offload_region.SharedOffloadRegion(
             engine_id=self._engine_id,
             num_chunks=self.num_chunks,
             rank=self.config.parallel.rank,
             kv_bytes_per_chunk=self.kv_bytes_per_chunk,
             cpu_page_size=self.cpu_page_size_per_worker,
+            **({"num_segments": segments} if segments else {}),
         )
         return CpuCopies(kv_caches, region)

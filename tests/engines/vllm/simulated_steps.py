@@ -114,7 +114,8 @@ class SimulatedEngine:
         self._hasher = get_request_block_hasher(BLOCK_TOKENS, sha256)
         # kvlane finds the engine's core in this frame.
         self.core = core = EngineCore.__new__(EngineCore)
-        core.model_executor = OneWorker()
+        core.model_executor, core.batch_queue = OneWorker(), None
+        core.step_fn = lambda: (self.step(), False)
         self.scheduler = core.scheduler = Scheduler(
             config, caches, StructuredOutputManager(config), block_size=BLOCK_TOKENS
         )

@@ -33,7 +33,7 @@ def test_the_readmes_server_gets_hits_from_behind_nat(model, monkeypatch):
 
     def complete():
         """vLLM's own cache is emptied first, so that any hit is kvlane's."""
-        wait_until(lambda: post(f"{url}/reset_prefix_cache")["success"], PATIENCE_S)
+        assert post(f"{url}/reset_prefix_cache")["success"]
         answer = post(f"{url}/v1/completions", **new_request(0), ignore_eos=True)
         return cached_tokens(answer), answer["choices"][0]["token_ids"]
 

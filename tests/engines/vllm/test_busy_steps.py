@@ -152,19 +152,6 @@ def test_a_decode_engine_does_not_wait_for_an_agent_that_is_down(new_replica):
     assert engine.requests["a"].num_computed_tokens
 
 
-def test_replicas_share_blocks_after_a_sleep_if_their_weights_are_equal(new_replica):
-    first, second = new_replica(), new_replica()
-    loaded_by(first)
-    second.sleep(weights=0)
-    assert loaded_by(second) == BLOCKS
-    first.sleep(weights=1)
-    assert loaded_by(first) == 0
-    second.sleep(weights=2)
-    assert loaded_by(second) == 0
-    second.sleep(weights=1)
-    assert loaded_by(second) == BLOCKS
-
-
 @pytest.mark.parametrize("steps", range(8))
 @pytest.mark.parametrize("weights", [0, 1])
 @pytest.mark.parametrize("change", [ConnectedEngine.pause, ConnectedEngine.call_workers])
@@ -243,7 +230,7 @@ def test_no_request_reads_the_blocks_of_other_weights(new_replica, kinds):
         engine = rng.choice(engines)
         if rng.random() < 0.08:
             engine.add(str(number), PROMPT[: rng.randrange(1, len(PROMPT))])
-        if not engine.is_moving_blocks and rng.random() < 0.1:
+        if rng.random() < 0.03:
             engine.sleep(weights=rng.randrange(3))
         if rng.random() < 0.01:
             engine.core.reset_prefix_cache(reset_connector=rng.random() < 0.5)

@@ -115,7 +115,7 @@ def test_the_printed_server_gives_equal_tokens_cold_warm_and_with_a_killed_agent
 
     def loaded_tokens():
         """Check the answer with an empty cache in vLLM, so that any hit is kvlane's."""
-        wait_until(lambda: post(f"{url}/reset_prefix_cache")["success"], PATIENCE_S)
+        assert post(f"{url}/reset_prefix_cache")["success"]
         loaded, tokens = complete()
         # In 16 bits, a prompt that is computed in two parts rounds differently.
         assert tokens == cold or (loaded and "--dtype=float32" not in options)
@@ -171,7 +171,7 @@ def test_a_server_beside_another_connector_loads_from_either(model, tmp_path, mo
     serve.append(json.dumps(transfer))
 
     def complete():
-        wait_until(lambda: post(f"{url}/reset_prefix_cache")["success"], PATIENCE_S)
+        assert post(f"{url}/reset_prefix_cache")["success"]
         answer = post(f"{url}/v1/completions", **new_request(0), ignore_eos=True)
         return cached_tokens(answer), answer["choices"][0]["token_ids"]
 

@@ -63,7 +63,7 @@ def test_nothing_wrong_is_said_or_stored(
         engine.step(loss=rng.choice([0, 0.1, 0.4]), aborted=victim)
         if rng.random() < 0.3:
             engine.scheduler.reset_prefix_cache(reset_connector=rng.random() < 0.03)
-        if not engine.is_moving_blocks and rng.random() < 0.1:
+        if rng.random() < 0.03:
             engine.sleep(weights=0)
         if rng.random() < 0.03:
             engine.pause(weights=0)

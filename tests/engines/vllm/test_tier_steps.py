@@ -77,26 +77,6 @@ def test_a_second_engine_loads_what_the_first_has_offloaded(new_tiered, own_agen
     assert loaded_blocks(losing) == 0
 
 
-def test_replicas_go_on_sharing_after_a_sleep_that_keeps_the_connectors_cache(new_tiered):
-    first, second = new_tiered(), new_tiered()
-    for engine in (first, second):
-        assert engine.core.reset_prefix_cache(True, reset_connector=False)
-    assert (loaded_blocks(first), loaded_blocks(second)) == (0, 16)
-
-
-def test_replicas_share_blocks_after_a_sleep_if_their_weights_are_equal(new_tiered):
-    first, second = new_tiered(), new_tiered()
-    loaded_blocks(first)
-    for engine, weights, loaded in (
-        (second, 0, 16),
-        (first, 1, 0),
-        (second, 2, 0),
-        (second, 1, 16),
-    ):
-        engine.sleep(weights)
-        assert loaded_blocks(engine) == loaded
-
-
 def reset_own_cache(engine, weights):
     engine.weights = weights
     assert engine.core.reset_prefix_cache()

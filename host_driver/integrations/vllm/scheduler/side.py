@@ -102,6 +102,11 @@ class SchedulerSide:
         """The request, group and positions of each unfinished save, by ticket."""
         self.adapters = AdapterSuffixes()
 
+    @property
+    def is_transferring(self) -> bool:
+        """Whether a load or a save uses blocks of vLLM's cache."""
+        return bool(self.held or self._hits.loading)
+
     def add(self, request: Any) -> None:
         """Track a new request and start its lookup."""
         if request.request_id in self._tracked:

@@ -12,6 +12,7 @@ from host_driver.integrations.vllm.keys.epoch import Epoch
 from host_driver.integrations.vllm.patches.calling_engine import CallingEngine
 from host_driver.integrations.vllm.patches.control_calls import follow_weights, has_no_used_blocks
 from host_driver.integrations.vllm.patches.other_ranks import follow_server
+from host_driver.integrations.vllm.patches.transfers import Transfers
 
 
 class TierEpoch:
@@ -22,6 +23,7 @@ class TierEpoch:
         self._scheduler = engine.scheduler
         self._epoch = Epoch(workers=1)
         self._is_wanted = False
+        Transfers(engine)
         # A reset of the GPU's cache alone leaves the former blocks in vLLM's CPU cache.
         follow_weights(engine, self._epoch.doubt, self._epoch.doubt)
         self._weights = follow_server(engine, config, self._epoch.doubt)
