@@ -12,7 +12,7 @@ from zipfile import ZipFile
 
 import pytest
 
-from host_driver.integrations.releases import LMCACHE, SGLANG, TRANSFORMERS
+from host_driver.integrations.releases import LMCACHE, SGLANG, TRANSFORMERS, VLLM
 from tests.engines.unpacked import VARIABLE, unpacked
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -136,10 +136,17 @@ def test_the_new_releases_and_their_failures_are_said(
     assert said.endswith("engines: 3 passed, 2 failed, 0 skipped\n")
 
 
-def test_a_release_that_needs_a_gpu_is_unpacked_for_tests_of_its_types(
-    script: ModuleType, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("option", "release"), [("--quick", VLLM.tested[-1]), ("--newest", "9.5")])
+def test_a_release_that_needs_a_gpu_is_unpacked_for_the_tests(
+    script: ModuleType, monkeypatch: pytest.MonkeyPatch, option: str, release: str
 ) -> None:
-    def download(command: list[str], **_: object) -> None:
+    def run(command: list[str], **_: object) -> None:
+        if "download" in command:
+            download(command)
+        elif "pytest" in command:
+            seen.append(unpacked("vllm"))
+
+    def download(command: list[str]) -> None:
         (folder,) = (word.partition("=")[2] for word in command if word.startswith("--dest="))
         with ZipFile(Path(folder) / "vllm.whl", "w") as wheel:
             wheel.writestr("vllm/types.py", "GROUP = 1")
@@ -147,12 +154,13 @@ def test_a_release_that_needs_a_gpu_is_unpacked_for_tests_of_its_types(
             wheel.writestr("vllm-9.5.dist-info/METADATA", "")
 
     seen = []
-    monkeypatch.setattr(script.subprocess, "run", download)
-    monkeypatch.setattr(script, "run", lambda *_: seen.append(unpacked("vllm")) or script.Outcome())
+    monkeypatch.setattr(script.subprocess, "run", run)
+    monkeypatch.setattr(script, "environment", lambda *_: Path("python"))
+    monkeypatch.setattr(sys, "argv", ["engines", "vllm", option])
     monkeypatch.setenv(VARIABLE, "")
-    script.run_newest("vllm", [])
+    script.main()
     (folder,) = seen
     assert {path.name for path in folder.rglob("*") if path.is_file()} == {"types.py", "METADATA"}
-    assert folder.name == "vllm==9.5"
+    assert folder.name == f"vllm=={release}"
     with pytest.raises(pytest.skip.Exception, match="sglang"):
         unpacked("sglang")

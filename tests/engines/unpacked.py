@@ -1,6 +1,6 @@
 """Releases of engines that need a GPU, unpacked without their compiled libraries.
 
-``make engines ARGS='vllm --newest'`` has them in a folder each, which the environment names.
+``make engines`` has them in a folder each, which the environment names.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ VARIABLE = "KVLANE_UNPACKED"
 
 
 def unpacked(distribution: str) -> Path:
-    """The folder to put first in ``PYTHONPATH`` of a process that reads a release's types; without
+    """The folder to put first in ``PYTHONPATH`` of a process that runs a release; without
     one the test is skipped."""
     for folder in map(Path, filter(None, os.environ.get(VARIABLE, "").split(os.pathsep))):
         if folder.name.partition("==")[0] == distribution:
             return folder
-    pytest.skip(f"no release of {distribution} is unpacked; make engines does it with --newest")
+    pytest.skip(f"no release of {distribution} is unpacked; make engines does that")

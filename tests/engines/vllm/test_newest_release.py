@@ -1,5 +1,5 @@
-"""vLLM's newest release without its kernels, which need a GPU: the connector before its scheduler,
-with its configuration and its types."""
+"""vLLM's newest release without its kernels, which need a GPU: its engine core around the stand-in,
+its scheduler, its configuration and its types."""
 
 from __future__ import annotations
 
@@ -8,9 +8,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.engines.unpacked import unpacked
 from tests.support.repository import ROOT
 
+FOLDER = Path(__file__).parent
 WITHOUT_KERNELS = (
     "polled_loads.py",
     "test_announced_runs.py",
@@ -25,8 +28,11 @@ WITHOUT_KERNELS = (
     "test_judged_methods.py",
     "test_keyed_settings.py",
     "test_kinds_of_cache.py",
+    "test_life_cycle.py",
     "test_lost_blocks_policy.py",
     "test_multi_connector.py",
+    "test_overlapped_steps.py",
+    "test_paced_engine.py",
     "test_paged_cache.py",
     "test_planned_caches.py",
     "test_planned_hits.py",
@@ -42,16 +48,26 @@ WITHOUT_KERNELS = (
 """Test files that need no model."""
 
 
-def test_what_needs_no_kernels_holds_in_the_newest_release() -> None:
-    release = unpacked("vllm")
-    folder = Path(__file__).parent
+def passed_in_newest_release(*arguments: str) -> str:
+    """Run pytest, which must pass, and return its report."""
     ended = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", *(str(folder / name) for name in WITHOUT_KERNELS)],
+        [sys.executable, "-m", "pytest", "-q", *arguments],
         cwd=ROOT,
-        env={**os.environ, "PYTHONPATH": str(release), "VLLM_TARGET_DEVICE": "cpu"},
+        env={**os.environ, "PYTHONPATH": str(unpacked("vllm")), "VLLM_TARGET_DEVICE": "cpu"},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
         check=False,
     )
     assert ended.returncode == 0, ended.stdout
+    return ended.stdout
+
+
+def test_reset_sleep_and_shutdown_work_in_the_newest_release() -> None:
+    report = passed_in_newest_release("-rs", "-k", "not 1000", str(FOLDER / "test_life_cycle.py"))
+    assert "SKIPPED" not in report
+
+
+@pytest.mark.slow
+def test_what_needs_no_kernels_holds_in_the_newest_release() -> None:
+    passed_in_newest_release(*(str(FOLDER / name) for name in WITHOUT_KERNELS))

@@ -105,6 +105,7 @@ def groups(tmp_path_factory: pytest.TempPathFactory) -> dict[str, tuple[Any, Any
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_the_groups_are_those_that_vllm_plans(
     groups: dict[str, tuple[Any, Any]], name: str

@@ -136,7 +136,7 @@ OTHER_REASONS = {
     "tests/engines/sglang/test_sglang_raw_floats.py": "older releases need a GPU for one pool",
     "tests/unit/emulator/pcie/test_pcie_stopped.py": "plain Python has no atomic instructions",
     "tests/engines/lmcache/test_lmcache_release.py": "older releases lack the method",
-    "tests/engines/unpacked.py": "only --newest has a second release of vLLM",
+    "tests/engines/unpacked.py": "scripts/engines fails if these cases are skipped",
     "tests/unit/kvlane_tools/bench/test_bench_ceiling.py": "plain Python always holds the GIL",
     "tests/deployment/file_checks.py": "DPF's schema cannot be installed",
 }
