@@ -75,19 +75,16 @@ class Driver:
                 name, TokensPrompt(prompt_token_ids=prompt), sampling, session_id=session_id
             )
         latest: dict[str, Any] = {}
-        heard = dict.fromkeys(names, begun)
-        waits: dict[str, list[float]] = {name: [] for name in names}
+        first_s: dict[str, float] = {}
         while self._engine.has_unfinished_requests():
             for output in self._engine.step():
-                now = time.monotonic()
-                waits[output.request_id].append(now - heard[output.request_id])
-                heard[output.request_id], latest[output.request_id] = now, output
+                first_s.setdefault(output.request_id, time.monotonic() - begun)
+                latest[output.request_id] = output
         return {
             "tokens": [list(latest[name].outputs[0].token_ids) for name in names],
             "finish": [latest[name].outputs[0].finish_reason for name in names],
             "cached": [latest[name].num_cached_tokens for name in names],
-            "first_s": [waits[name][0] for name in names],
-            "longest_wait_s": max(max(waits[name]) for name in names),
+            "first_s": [first_s[name] for name in names],
         }
 
 
