@@ -61,7 +61,7 @@ MAX_OWNER_NAMES = 1 << 15
 MAX_CLEARED_NAMES = 4096
 """The tenants and namespaces with a generation of their own. One more raises that of all."""
 FOREIGN_TRANSFER_WAIT_S = 10
-"""Time for which a reset of vLLM waits for ended requests, which another connector may hold."""
+"""Time for which a reset of vLLM waits for another connector's transfers and held requests."""
 MAX_DOUBTFUL_HITS = 32
 """The requests that an engine's block keeps from saving because it may have been cleared. The
 engine then drops that block."""

@@ -127,7 +127,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         self._is_only_consumer = only_kvlane_consumes(vars(whole.kv_transfer_config))
         if role == KVConnectorRole.SCHEDULER:
             self._engine = CallingEngine()
-            Transfers(self._engine)
+            Transfers(self._engine, self.has_pending_push_work)
             follow_weights(self._engine, self._doubt_weights, self._follow_own_reset)
             follow_adapters(self._engine, self._note_adapter)
             if has_foreign_experts(vllm_config):

@@ -13,6 +13,8 @@ from vllm import LLM, AsyncEngineArgs, TokensPrompt
 from vllm.v1.engine.async_llm import AsyncLLM
 
 import host_driver
+from host_driver.integrations.vllm.patches import transfers
+from tests.engines.vllm.beside_siblings import Sibling, multi, sibling
 from tests.engines.vllm.engines import BLOCK_TOKENS, FAULT_FILE
 from tests.engines.vllm.stand_in_engines import (
     STORED_TOKENS,
@@ -103,6 +105,19 @@ def test_a_reset_right_after_generate_drops_the_former_weights_kv(engine, kind):
         assert cached_tokens(engine, *prompts, tokens=3) == 0
         engine.collective_rpc("update_weights", args=(next(new_weights),))
         assert engine.reset_prefix_cache(reset_connector=kind == "tier")
+
+
+def test_a_reset_does_not_wait_for_ever_for_another_connector(tmp_path, own_agent, monkeypatch):
+    arguments = engine_arguments(tmp_path, own_agent.control, "connector")
+    arguments["kv_transfer_config"] = multi(arguments["kv_transfer_config"], sibling())
+    engine = start(arguments, is_server=False)
+    try:
+        monkeypatch.setattr(transfers, "FOREIGN_TRANSFER_WAIT_S", 0)
+        monkeypatch.setattr(Sibling, "has_pending_push_work", lambda _: True)
+        cached_tokens(engine, *batch(), tokens=3)
+        assert engine.reset_prefix_cache()
+    finally:
+        engine.llm_engine.engine_core.shutdown()
 
 
 def test_control_new_weights_without_a_reset_spoil_the_answer(replica):

@@ -25,8 +25,9 @@ _IDLE_S = 0.001
 class Transfers:
     """Runs steps that compute no token before each reset, and at each pause outside a server."""
 
-    def __init__(self, engine: CallingEngine) -> None:
-        self._core, self._scheduler = engine.core, engine.scheduler
+    def __init__(self, engine: CallingEngine, is_busy: Callable[[], bool] = lambda: False) -> None:
+        """``is_busy`` tells of kvlane's own work, which its deadlines end. Other work may last."""
+        self._core, self._scheduler, self._is_busy = engine.core, engine.scheduler, is_busy
         self._is_server = isinstance(self._core, VllmPart.SERVER_CORE.get())
         self._unread: deque[Any] = deque()
         """Outputs of these steps, which the user's next steps return."""
@@ -58,24 +59,28 @@ class Transfers:
         return (self._unread.popleft(), False) if self._unread else step()
 
     def _end(self) -> None:
-        scheduler, core = self._scheduler, self._core
-        if not (scheduler.has_requests() or core.batch_queue):
+        if not self._has_work():
             return
+        scheduler = self._scheduler
         until_s, state = time.monotonic() + FOREIGN_TRANSFER_WAIT_S, scheduler.pause_state
         outputs, self._unread = self._unread, deque()
         # Not through its wrapper, which takes a pause for a chance to change the weights.
         set_state = type(scheduler).set_pause_state
         set_state(scheduler, PauseState.PAUSED_ALL)
         try:
-            while (
-                core.batch_queue
-                or scheduler.connector.has_pending_push_work()
-                or (scheduler.has_requests() and time.monotonic() < until_s)
-            ):
+            while self._must_step() or (self._has_work() and time.monotonic() < until_s):
                 outputs += self._step()
         finally:
             set_state(scheduler, state)
             self._unread = outputs
+
+    def _has_work(self) -> bool:
+        return bool(self._scheduler.has_requests() or self._core.batch_queue)
+
+    def _must_step(self) -> bool:
+        """While another connector has work, vLLM always keeps a step without tokens queued."""
+        queued = (plan for _, plan, *_ in self._core.batch_queue or ())
+        return self._is_busy() or any(plan.total_num_scheduled_tokens for plan in queued)
 
     def _step(self) -> list[Any]:
         """Run a step, and return its output unless vLLM has sent that."""
