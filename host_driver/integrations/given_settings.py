@@ -98,17 +98,17 @@ class EngineSettings:
 
 
 def _read_salt(path: object) -> str:
-    """Return a file's text without its last line ends. Errors omit the path: it may be a salt."""
+    """Return a file's text without the space around it. Errors omit the path: it may be a salt."""
     if not isinstance(path, str | Path):
         raise ConfigError("salt_file must be a path; put it in quotes")
     try:
-        salt = read_text(Path(path).absolute()).rstrip("\n")
+        salt = read_text(Path(path).absolute()).strip()
     except (OSError, ValueError) as error:
         raise ConfigError(
             f"salt_file cannot be read ({cause_of(error)}); "
             f"name a text file that each of the engine's processes can read"
         ) from None
-    if not salt.strip():
+    if not salt:
         raise ConfigError("salt_file is empty; fill it, as with `openssl rand -hex 16 > FILE`")
     return salt
 

@@ -65,7 +65,7 @@ def test_a_wrong_setting_is_named(engine: Any, values: dict[str, Any], told: str
 
 
 @every_engine
-@pytest.mark.parametrize("form", ["{}", "{}\n", "{}\r\n", "\ufeff{}\r\n\r\n"])
+@pytest.mark.parametrize("form", ["{}", "{}\n", "{}\r\n", "\ufeff{}\r\n\r\n", "\n {} \n \n"])
 def test_a_file_gives_the_salt_whatever_editor_wrote_it(
     engine: Any, form: str, tmp_path: Path
 ) -> None:
