@@ -21,7 +21,7 @@ every_engine = pytest.mark.parametrize(
     "engine", [AdapterSettings, ConnectorSettings, HiCacheSettings]
 )
 ON_A_DEVICE = {"verbs": "pyverbs", "device_options": {"device": "mlx5_0", "traffic_class": 104}}
-SALT = " pepper é "
+SALT = "black pepper é"
 BESIDE = {
     "pipeline": "int8",
     "tls_directory": "certificates",
