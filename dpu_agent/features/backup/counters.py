@@ -9,7 +9,7 @@ COUNTERS = FigureGroup(
     "kvlane_",
     Gauge(
         "backup_age_s",
-        "age of the newest backup in `backup.target`; +Inf for none",
+        "age of this agent's newest backup in `backup.target`; +Inf for none",
         metric="kvlane_backup_age_seconds",
         default=math.inf,
     ),

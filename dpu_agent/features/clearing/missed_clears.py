@@ -73,8 +73,8 @@ class MissedClears:
         """Repeat those that the record has by now, or raise a ``KvlaneError``."""
         async with self._turn:
             while self._gap.backup_ms and (missed := self._next()):
-                work = partial(self._remove, *missed)
-                task = self._parts.tasks.start("missed clear", f"clear {missed[0]}", work, 0)
+                work, name = partial(self._remove, *missed), _name_of(missed[0])
+                task = self._parts.tasks.start("missed clear", name, work, 0)
                 await asyncio.shield(task.ended)
                 await self._save(self._gap._replace(repeated=(*self._gap.repeated, missed[0])))
             if will_serve and self.are_awaited:
@@ -113,6 +113,12 @@ class MissedClears:
                 "may have copies; run that clear again."
             )
         return outcome
+
+
+def _name_of(removal: str) -> str:
+    scope, _ = parse_removal(removal)
+    whose = " ".join(filter(None, scope.fenced_names)) or "all tenants"
+    return f"repeated clear of {whose}"
 
 
 def _parse(saved: dict[str, Any]) -> _Gap:

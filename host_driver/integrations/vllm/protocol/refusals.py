@@ -69,8 +69,9 @@ FOR_CONNECTOR = [
 FOR_BY_LAYER = [
     Refusal(
         lambda engine: engine.max_concurrent_batches > 1,
-        "by_layer needs --no-async-scheduling and no pipeline parallelism: when a block was "
-        "missing in a step, vLLM would still emit the next step's token",
+        "this engine's steps overlap, so with by_layer it would emit a token that builds on a "
+        "missing block; turn by_layer off, or pass --no-async-scheduling and use no pipeline "
+        "parallelism",
     ),
     # vLLM grants the connector's wish for piecewise graphs, but may take that back.
     Refusal(
