@@ -16,6 +16,7 @@ from tests.engines.vllm.engines import BLOCK_TOKENS, connector_options, tier_opt
 
 STORED_TOKENS = 4 * BLOCK_TOKENS
 _PATIENT = {"deadline_ms": 60_000, "driver": {"spin_us": 0}}
+_rng = random.Random(0)
 
 
 class TrainedWorker(StandInWorker):
@@ -52,7 +53,7 @@ def start(arguments, *, is_server):
 
 def new_prompt(tokens=STORED_TOKENS + 5):
     """Return a prompt that no engine has seen."""
-    return random.choices(range(1, 30_000), k=tokens)
+    return _rng.choices(range(1, 30_000), k=tokens)
 
 
 def greedy(tokens):
