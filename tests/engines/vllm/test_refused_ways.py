@@ -84,7 +84,7 @@ def test_by_layer_takes_no_full_graphs(model, mode):
 def test_by_layer_takes_no_overlapping_steps(model):
     with (
         configured({"scheduler_config.async_scheduling": True}),
-        pytest.raises(ConfigError, match="steps overlap.*--no-async-scheduling"),
+        pytest.raises(ConfigError, match=r"steps overlap.*--no-async-scheduling"),
     ):
         connected(model, by_layer=True)
 
