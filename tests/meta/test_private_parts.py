@@ -15,7 +15,7 @@ from tests.support.repository import ROOT, relative
 INTEGRATIONS = ROOT / "host_driver/integrations"
 TABLES = INTEGRATIONS / "private_parts"
 NOT_OF_AN_ENGINE = {"_replace", "_asdict", "_fields", "_call", "_C"}
-"""Of named tuples, of kvlane's driver, and the module of a row."""
+"""Private names that belong to named tuples or to the driver, and the module of a row."""
 DONE_WITHOUT = {"_commit_hash"}
 """Only older releases of transformers have this second source of a commit."""
 FOR_TABLES = {"wraps", "update_wrapper", "currentframe", "_getframe", "f_back", "f_locals"}

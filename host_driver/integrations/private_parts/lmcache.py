@@ -16,7 +16,7 @@ _TRACKER = "lmcache.integration.vllm.lmcache_mp_metadata"
 
 
 class LmcachePart(Part):
-    """What the adapter uses of LMCache's server, which gives an adapter no access to its memory."""
+    """The parts of LMCache's server, which gives an adapter no access to its memory."""
 
     # Classes that are looked for on the call stack.
     CONFIG = _CONFIG, "L2AdapterConfigBase", "to refuse a serialiser"
@@ -45,7 +45,7 @@ class LmcachePart(Part):
 
 
 class LmcacheConnectorPart(Part):
-    """What the plugin for vLLM uses of LMCache's connector. Its modules import vLLM."""
+    """The parts of LMCache's connector that the plugin for vLLM uses. Their modules import vLLM."""
 
     # Functions that are wrapped.
     BIND = _CONNECTOR, "LMCacheMPConnector.bind_gpu_block_pool", "to join the scheduler"

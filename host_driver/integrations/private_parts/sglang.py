@@ -19,7 +19,7 @@ _UPDATES = "SchedulerWeightUpdaterManager"
 
 
 class SglangPart(Part):
-    """What kvlane uses of SGLang, which tells a storage of neither flushes nor new weights."""
+    """The parts of SGLang, which tells a storage of neither flushes nor new weights."""
 
     # Classes that are looked for on the call stack.
     SCHEDULER = _SCHEDULER, "Scheduler", "to flush after a clear"

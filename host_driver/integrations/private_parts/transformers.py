@@ -10,7 +10,7 @@ _MODULE = "torch.nn.modules.module"
 
 
 class TransformersPart(Part):
-    """What kvlane reads of transformers, and of the torch below it. It wraps nothing."""
+    """The parts of transformers and torch that kvlane reads. It wraps none."""
 
     # Names with an underscore.
     ATTENTION = _CONFIG, "PreTrainedConfig._attn_implementation", "to key the attention's kernel"

@@ -23,7 +23,7 @@ _WORKER = "vllm.v1.worker.worker_base"
 
 
 class VllmPart(Part):
-    """What kvlane uses of vLLM, and of the torch below it, where no public hook serves."""
+    """The parts of vLLM and torch that kvlane uses where no public hook serves."""
 
     # Classes that are looked for on the call stack.
     CONFIG = _CONFIG, "VllmConfig", "to note the model's files before their load"
@@ -54,7 +54,7 @@ class VllmPart(Part):
     LOAD_PLUGINS = "vllm.plugins", "load_general_plugins", "to note the files in each process"
     OPEN_EMBEDDINGS = _CONFIG, "VllmConfig._resolve_mm_embedding_inputs", "to keep them closed"
 
-    # What ends the transfers before a reset.
+    # Parts that end the transfers before a reset.
     SERVER_CORE = _CORE, "EngineCoreProc", "to see who steps the engine"
     SERVER_STEP = _CORE, "EngineCoreProc._process_engine_step", "to end transfers in a server"
     NEXT_STEP = _CORE, "EngineCore.step_fn", "to end transfers in the user's process"
@@ -98,6 +98,6 @@ class VllmPart(Part):
 
 
 class VllmFrontEndPart(Part):
-    """What the plugin checks when it configures kvlane. No other process imports these modules."""
+    """The parts of vLLM's front end, which the plugin checks. No other process imports them."""
 
     CACHES = _RENDERER, "_OFFLOAD_ONLY_CONNECTORS", "to keep chat templates in force", ">=0.36"

@@ -69,5 +69,5 @@ def test_reset_sleep_and_shutdown_work_in_the_newest_release() -> None:
 
 
 @pytest.mark.slow
-def test_what_needs_no_kernels_holds_in_the_newest_release() -> None:
+def test_the_cases_without_kernels_pass_in_the_newest_release() -> None:
     passed_in_newest_release(*(str(FOLDER / name) for name in WITHOUT_KERNELS))

@@ -34,7 +34,7 @@ Part = tuple[str, str]
 
 
 class _Report(NamedTuple):
-    """What one data-parallel rank publishes."""
+    """The checksums that one data-parallel rank publishes."""
 
     events: int
     changes: int
