@@ -99,7 +99,7 @@ def flip_bit_and_restore_times(file):
         ("KvlaneConnector", {}, True),
         ("MultiConnector", {"connectors": [{"kv_connector": "KvlaneConnector"}]}, True),
         ("OffloadingConnector", {"secondary_tiers": [{"type": "KvlaneTier"}]}, True),
-        ("KvlaneConnector", {"weights_version": "named"}, False),
+        ("KvlaneConnector", {"weights_version": "named"}, True),
         ("AnotherConnector", {"connectors": 2, "secondary_tiers": ["disk"]}, False),
     ],
 )
@@ -114,7 +114,13 @@ def test_the_plugin_tells_metadata_from_bytes_in_a_first_start(
         change(weights)
         wait_until(lambda: chmod(weights) or weights.stat().st_ctime_ns > int(config.instance_id))
     assert (folders_key(config) == folders_key(config)) == (is_noted and change is chmod)
-    assert folders_key(config, "named") == b""
+
+
+def test_one_version_does_not_join_checkpoints_that_differ_in_one_bit(weights, tmp_path):
+    same, other = (shutil.copytree(weights.parent, tmp_path / name) for name in ("same", "other"))
+    flip_bit(other / weights.name)
+    keys = [folders_key(config_of(each), "v1") for each in (weights.parent, same, other)]
+    assert keys[0] == keys[1] != keys[2]
 
 
 def test_a_processor_file_that_changes_before_the_workers_start_is_noticed(weights):

@@ -78,12 +78,12 @@ def _unknown_version(origin: str, option: str) -> ConfigError:
 
 def folder_name_of(engine: Any, named: str) -> FolderName:
     """Begin to name the local folders of an engine that has loaded its weights."""
-    return FolderName(_hashed_folders(engine, named), _began_ns(engine), _downloads(engine, named))
+    return FolderName(_hashed_folders(engine), _began_ns(engine), _downloads(engine, named))
 
 
 def note_folders(engine: Any, named: str, *, is_front_end: bool) -> None:
     """Note the local files of an engine before their load. A front end reads no weights."""
-    folders, began_ns = _hashed_folders(engine, named), _began_ns(engine)
+    folders, began_ns = _hashed_folders(engine), _began_ns(engine)
     if is_front_end:
         record_shaping_files(folders, began_ns)
     else:
@@ -96,13 +96,16 @@ def _began_ns(engine: Any) -> int:
     return int(began[0]) if began else time.time_ns()
 
 
-def _hashed_folders(engine: Any, named: str) -> list[Path]:
-    """Return the folders of the model and its draft that neither a commit nor the user names."""
+def _hashed_folders(engine: Any) -> list[Path]:
+    """Return the folders of the model and its draft that no commit names.
+
+    The user's version names none: two models may have the same.
+    """
     return [
         _folder_of(model)
-        for model, version in ((engine.model_config, named), (draft_of(engine), ""))
+        for model in (engine.model_config, draft_of(engine))
         if model is not None
-        if (version or _version_of(model)) == BY_FILES or has_replaced_weights(_folder_of(model))
+        if _version_of(model) == BY_FILES or has_replaced_weights(_folder_of(model))
     ]
 
 
