@@ -17,6 +17,7 @@ class SessionNews(Enum):
     """A session's state, as its watchers receive it."""
 
     OPEN = "open"
+    VANISHING = "vanishing"
     DRAINING = "draining"
     CLOSED = "closed"
 

@@ -36,6 +36,7 @@ Context = aio.ServicerContext[Any, Any]
 
 _STATES = {
     SessionNews.OPEN: control_pb2.SESSION_STATE_OPEN,
+    SessionNews.VANISHING: control_pb2.SESSION_STATE_VANISHING,
     SessionNews.DRAINING: control_pb2.SESSION_STATE_DRAINING,
     SessionNews.CLOSED: control_pb2.SESSION_STATE_CLOSED,
 }

@@ -400,8 +400,7 @@ class Agent:
         session = self._table.get(session_id)
         news: asyncio.Queue[tuple[SessionNews, str]] = asyncio.Queue()
         session.watchers.append(lambda state, reason: news.put_nowait((state, reason)))
-        if self._table.draining:
-            session.tell(SessionNews.DRAINING, "the agent is draining")
+        self._table.tell_state(session)
         self._end_grace(session_id)
         state = SessionNews.OPEN
         try:
@@ -513,6 +512,10 @@ class Agent:
         """Refuse new sessions from now on; return how many are open."""
         self._table.drain()
         return len(self._table)
+
+    def announce_end(self) -> None:
+        """Have the next drain tell the hosts that all blocks end with this agent."""
+        self._table.vanish()
 
     async def cancel_drain(self) -> None:
         """Take new sessions again."""

@@ -69,7 +69,7 @@ class SessionTable:
         self._sessions: dict[int, HostSession] = {}
         self._namespaces: dict[str, Namespace] = {}
         """Ordered by the last attach or detach, oldest first."""
-        self.draining = False
+        self.draining = self._is_vanishing = False
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -142,7 +142,18 @@ class SessionTable:
         if not self.draining:
             self.draining = True
             for session in self._sessions.values():
-                session.tell(SessionNews.DRAINING, "the agent is draining")
+                self.tell_state(session)
+
+    def vanish(self) -> None:
+        """Note that all blocks end with the agent. The drain that follows tells the hosts."""
+        self._is_vanishing = True
+
+    def tell_state(self, session: HostSession) -> None:
+        """Tell a session's watchers of a drain, if there is one."""
+        if self._is_vanishing:
+            session.tell(SessionNews.VANISHING, "the agent's blocks end with it")
+        if self.draining:
+            session.tell(SessionNews.DRAINING, "the agent is draining")
 
     def cancel_drain(self) -> None:
         """Take new sessions again, and tell the watchers of the open ones."""

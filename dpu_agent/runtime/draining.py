@@ -22,8 +22,18 @@ async def drain(parts: AgentParts, control: ControlServer, *, hurries: bool) -> 
 
     An agent whose owner has left ``hurries``: it waits for no host and no other member.
     """
+    if not _keeps_blocks(parts.config()):
+        # No clear can follow, so engines need not doubt their own blocks at the next agent.
+        parts.tasks.is_stopping = True
+        parts.agent.announce_end()
     await control.drain()
     await parts.agent.await_quiet(0 if hurries else parts.config().control.drain_ms)
     await parts.agent.end_sessions("the agent is stopping")
     for feature in () if hurries else parts.features:
         await feature.drain()
+
+
+def _keeps_blocks(config: AgentConfig) -> bool:
+    """Whether a block may outlast the agent: on an SSD, at another node or in a backup."""
+    backup = config.backup
+    return any((config.nvme.directories, config.cluster.listen, backup.target, backup.restore_from))

@@ -99,6 +99,8 @@ class Session:
         )
         self._oversized = OversizedTransfers(self.memory, poller.run, time.monotonic_ns)
         self.draining = False
+        self.is_vanishing = False
+        """True once the agent has said that it stops, and that its blocks end with it."""
         self.is_left = False
         """True once the connection has moved on, and this session only ends its work."""
         self.transport = TransportChoice("", "")
@@ -310,6 +312,8 @@ class Session:
         if state is SessionState.DRAINING:
             self.draining = True
             _logger.info("the agent is draining: %s", reason)
+        elif state is SessionState.VANISHING:
+            self.is_vanishing = True
         elif state is SessionState.OPEN:
             self.draining = False
         elif state.terminal and not self._closed:

@@ -17,6 +17,8 @@ class SessionState(Enum):
     """The state of a session, as the host knows it."""
 
     OPEN = "open"
+    VANISHING = "vanishing"
+    """The agent stops, runs no further clear, and its blocks end with it."""
     DRAINING = "draining"
     CLOSED = "closed"
     """The agent, or this client, has closed the session."""
@@ -34,6 +36,7 @@ OnNews = Callable[[SessionState, str], None]
 
 _STATES = {
     control_pb2.SESSION_STATE_OPEN: SessionState.OPEN,
+    control_pb2.SESSION_STATE_VANISHING: SessionState.VANISHING,
     control_pb2.SESSION_STATE_DRAINING: SessionState.DRAINING,
     control_pb2.SESSION_STATE_CLOSED: SessionState.CLOSED,
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable
@@ -76,8 +77,9 @@ class Supervisor:
         self._session: Session | None = None
         self._was_trusted = False
         self._generation = 0
-        self.heard_s = time.monotonic()
-        """When the last answered heartbeat was sent; before the first, when this began."""
+        self.heard_s = math.inf
+        """When the last answered heartbeat was sent. It is infinite while no agent can have a block
+        of this connection: before the first, and after one whose blocks have ended with it."""
         self.root_key = b""
         self.switch = switch = Switch(memory, lambda _tells: self.close())
         switch.losses, switch.pipeline = LOSSES, asked.config.pipeline
@@ -174,6 +176,7 @@ class Supervisor:
     def _adopt(self, session: Session) -> Session:
         try:
             self._accept(session)
+            self.heard_s = min(self.heard_s, time.monotonic())
             root_key = pipeline_root(self._asked.root, session.pipeline)
             self.root_key = self.root_key or root_key
             if root_key != self.root_key:
@@ -316,6 +319,8 @@ class Supervisor:
         while session.draining and session.poller.is_busy and time.monotonic() < until_s:
             time.sleep(self._beat_s / 100)
         self._breaker.note_end(was_planned=session.draining)
+        if session.is_vanishing:
+            self.heard_s = math.inf
         if self._was_trusted:
             self._causes.forget()
         # An agent whose data path is broken may take every session, and hide the others.

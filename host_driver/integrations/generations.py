@@ -6,8 +6,9 @@
 | began after the engine last heard from an agent | are doubtful: it may use them, but saves none |
 | else | stay as they are |
 
-Both of the first raise the generation, and a link sends no save of a former one. The first agent
-causes no doubt: until then, the engine has neither loaded nor saved a block.
+Both of the first raise the generation, and a link sends no save of a former one. There is no doubt
+before the first agent, or after one whose blocks have ended with it: a later clear can then have
+taken no block that the engine has loaded or saved.
 """
 
 from __future__ import annotations
@@ -62,7 +63,6 @@ class Generations:
         the engine can have no blocks.
         """
         is_met, is_news = times.start_ms in self._starts, told != 0 and told not in self._told
-        is_first = not self._starts
         if not is_met:
             self._starts.append(times.start_ms)
         if is_news:
@@ -76,7 +76,7 @@ class Generations:
         if is_news and (is_met or cleared_s >= self._empty_s):
             number, self._empty_s = self._after(told), now_s
             self.present = Generation(number, number)
-        elif not (is_met or is_first) and times.start_ms and start_s > heard_s:
+        elif not is_met and times.start_ms and start_s > heard_s:
             self.present = Generation(self._after(times.start_ms), self.present.cleared)
             _logger.warning(
                 "kvlane: the agent's record of clears is new, so this engine keeps its blocks, but "

@@ -6,10 +6,11 @@ import pytest
 
 from host_driver import AdminClient
 from host_driver.cluster import ClusterClient
+from host_driver.control import ControlClient
 from kvlane.control.tls import make_certificates
 from tests.support.agent.replays import kvlane
 from tests.support.agent_process import AgentProcess
-from tests.support.backup.backups import disks, running
+from tests.support.backup.backups import disks, running, target_in
 from tests.support.cluster import clusters
 from tests.support.engines.relayed_engine import CLEARED, DOUBTFUL, KEPT, RelayedEngine
 from tests.support.ports import held_address
@@ -65,7 +66,7 @@ def test_a_lasting_record_tells_an_engine_what_it_has_missed(
     ("places", "ending"),
     [
         pytest.param(("", "", ""), "kill", id="crashes"),
-        pytest.param(("", "", ""), "terminate", id="drains"),
+        pytest.param(("ssd-a", "ssd-a", "ssd-b"), "terminate", id="lost files after a stop"),
         pytest.param(("ssd-a", "ssd-a", "ssd-b"), "kill", id="lost files"),
         pytest.param(("", "", "state"), "kill", id="first state folder"),
     ],
@@ -81,6 +82,40 @@ def test_a_forgotten_clear_leaves_an_engine_in_doubt(start, tmp_path, places, en
     with running(*last) as agent:
         assert engine.fate_at(agent) == DOUBTFUL
         assert engine.fate_at(agent) == KEPT
+
+
+@pytest.mark.parametrize("place", ["", "state"])
+def test_a_new_pod_costs_an_engine_nothing(start, tmp_path, place):
+    with running(*options_for(tmp_path / "old", place)) as agent:
+        engine = start(agent)
+        stop(agent, "terminate")
+    with running(*options_for(tmp_path / "new", place)) as agent:
+        assert engine.fate_at(agent) == KEPT
+        engine.cut_off()  # the former agent's word does not hold for this one
+        AdminClient(agent.control).clear()
+    with running() as agent:
+        assert engine.fate_at(agent) == DOUBTFUL
+
+
+def test_a_drain_before_a_stop_may_hide_a_clear(start):
+    with running() as agent:
+        engine = start(agent)
+        with closing(ControlClient(agent.control)) as control:
+            control.drain()
+        wait_until(lambda: not any(link.is_up for link in engine.links))
+        engine.cut_off()
+        AdminClient(agent.control).clear()
+        stop(agent, "terminate")
+    with running() as agent:
+        assert engine.fate_at(agent) == DOUBTFUL
+
+
+def test_an_agent_with_backups_may_leave_blocks_to_a_later_clear(start, tmp_path):
+    with running(target_in(tmp_path)) as agent:
+        engine = start(agent)
+        stop(agent, "terminate")
+    with running() as agent:
+        assert engine.fate_at(agent) == DOUBTFUL
 
 
 def test_the_default_agents_of_one_user_keep_their_records_apart(start, tmp_path, address):
@@ -109,6 +144,7 @@ def test_an_agent_serves_and_clears_without_a_writable_state_folder(start, tmp_p
 def test_a_damaged_record_leaves_an_engine_in_doubt(start, tmp_path):
     with running(*options_for(tmp_path, "state")) as agent:
         engine = start(agent)
+        stop(agent, "kill")
     next(tmp_path.rglob("generations.json")).write_text("")
     with running(*options_for(tmp_path, "state")) as agent:
         assert engine.fate_at(agent) == DOUBTFUL

@@ -13,10 +13,12 @@ class SessionState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     SESSION_STATE_OPEN: _ClassVar[SessionState]
     SESSION_STATE_DRAINING: _ClassVar[SessionState]
     SESSION_STATE_CLOSED: _ClassVar[SessionState]
+    SESSION_STATE_VANISHING: _ClassVar[SessionState]
 SESSION_STATE_UNSPECIFIED: SessionState
 SESSION_STATE_OPEN: SessionState
 SESSION_STATE_DRAINING: SessionState
 SESSION_STATE_CLOSED: SessionState
+SESSION_STATE_VANISHING: SessionState
 
 class Version(_message.Message):
     __slots__ = ("major", "minor", "patch")

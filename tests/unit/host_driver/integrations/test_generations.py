@@ -1,5 +1,7 @@
 """An engine judges each session by the agent's times, whatever the two clocks show."""
 
+import math
+
 import pytest
 
 from host_driver.integrations.generations import Generation, Generations, WholeCache
@@ -79,5 +81,5 @@ def test_a_whole_cache_is_dropped_in_doubt_only_after_it_has_cost_saves():
 def test_a_late_first_agent_costs_a_whole_cache_only_after_a_clear(cleared_s):
     link = Generations(0)
     cache = WholeCache([link])
-    hear(link, start_s=60, cleared_s=cleared_s)
+    hear(link, start_s=60, cleared_s=cleared_s, heard_s=math.inf)
     assert link.admits(0) == (cache.generation() == 0) == (cleared_s is None)
