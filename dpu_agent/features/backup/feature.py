@@ -52,8 +52,10 @@ class Backups(Feature):
         super().__init__(parts)
         keeper = parts.feature(Conversations).keeper
         values = parts.feature(ValueRules)
-        missed = parts.feature(Clearing).missed
-        self._warden = Warden(BackupParts(**vars(parts), keeper=keeper, values=values), missed)
+        clearing = parts.feature(Clearing)
+        own = BackupParts(**vars(parts), keeper=keeper, values=values)
+        self._warden = Warden(own, clearing.missed)
+        clearing.save_record_by(self._warden.clears.save_briefly)
 
     async def open(self) -> None:
         await self._warden.recover()
@@ -63,7 +65,10 @@ class Backups(Feature):
         return [DurabilityService(self._warden, *others).add_to]
 
     def loops(self) -> Mapping[str, Loop]:
-        return {"backups": self._warden.follow_schedule}
+        return {
+            "backups": self._warden.follow_schedule,
+            "saved clears": self._warden.clears.keep_saving,
+        }
 
     def causes(self) -> Mapping[str, str]:
         return self._warden.causes()

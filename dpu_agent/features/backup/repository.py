@@ -133,9 +133,10 @@ class Repository:
 
         Only the summaries of backups that are not ``known`` are read.
         """
-        return {each: known.get(each) or self._log_id_of(each) for each in self.ids()}
+        return {each: known.get(each) or self.log_id_of(each) for each in self.ids()}
 
-    def _log_id_of(self, backup: str) -> bytes:
+    def log_id_of(self, backup: str) -> bytes:
+        """Return the same for one backup."""
         head = memoryview(bytearray(HEAD_BYTES))
         try:
             return parse_summary(head[: max(self.target.read(BACKUPS, backup, head), 0)])[0].log_id

@@ -48,7 +48,6 @@ from kvlane.errors import CapacityError, ConfigError, StorageError, StorageForma
 
 _KEPT_AT_ONCE, _MOST_TOLD = 1024, 8
 _NO_ACCOUNT = -1
-_UNDOES = "Blocks and conversations that were deleted after this backup are back."
 _LACKS_OF_ROOM = {
     "skipped_conversations": "conversations are not restored, because the catalogue would "
     "displace others for them; raise conversations.catalogue_bytes, and restore again.",
@@ -174,7 +173,7 @@ class _Restore:
             with suppress(StorageError):  # the target may be read-only
                 self._repository.target.delete(SPARED, self._name)
         figures = dict(self._counts)
-        notes = [_UNDOES, *_notes(parts, contents, tenant, figures)]
+        notes = [*_notes(parts, contents, tenant, figures)]
         if self._hidden:
             figures["outdated_conversations"] = self._hidden
             notes.append(

@@ -28,6 +28,7 @@ from dpu_agent.features.backup.repository import (
     VERIFIED,
     Repository,
 )
+from dpu_agent.features.backup.saved_clears import remove_needless
 from dpu_agent.features.backup.targets import DRAFT
 from dpu_agent.segments.requests import Advance
 from kvlane.control.v1.durability_pb2 import ListedBackup, TaskOutcome
@@ -106,7 +107,7 @@ def prune(repository: Repository, keep: int, remove: str, advance: Advance) -> T
         spared = reasons.keys() & (old := ids[:-keep] if keep else [])
         gone = {*old} - spared | {*([repository.chosen(remove)] if remove else ())}
         kept = [each for each in ids if each not in gone]
-        before = _pack_bytes(repository)
+        before, logs = _pack_bytes(repository), repository.log_ids({})
 
         def told(done: int, total: int) -> None:
             renew(False)
@@ -121,6 +122,7 @@ def prune(repository: Repository, keep: int, remove: str, advance: Advance) -> T
         for each in sorted(gone):
             target.delete(BACKUPS, each)
         if used is not None:
+            remove_needless(target, {*logs.values()}, {logs.get(each, b"") for each in kept})
             _sweep(repository, kept, used, renew)
             if repack(repository, kept, used, told):
                 _sweep(repository, kept, Usage(repository, kept, told), renew)

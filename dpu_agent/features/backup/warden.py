@@ -22,6 +22,7 @@ from dpu_agent.features.backup.own_backups import OwnBackups, is_due
 from dpu_agent.features.backup.parts import BackupParts
 from dpu_agent.features.backup.repository import SPARED, SUCCEEDED, VERIFIED, Repository, made_ms
 from dpu_agent.features.backup.restore import restore
+from dpu_agent.features.backup.saved_clears import SavedClears
 from dpu_agent.features.backup.sparing_duty import SparingDuty
 from dpu_agent.features.backup.targets import ImpatientTarget, open_target
 from dpu_agent.features.clearing.missed_clears import MissedClears
@@ -36,6 +37,9 @@ _LOOK_EVERY_S, _MOST_TOLD = 60, 8
 _LOG_ID_BYTES = 16
 UNRESTORED = "unrestored"
 """This file marks new directories until a restore has ended, so that a kill makes it go on."""
+_UNDOES = "Blocks and conversations that were deleted after this backup are back."
+_UNDOES_ALONE = "The clears after this backup are repeated next; all else that was deleted is back."
+_UNDOES_NOTHING = "The cluster's deletions and clears after this backup are repeated next."
 _log = logging.getLogger(__name__)
 
 
@@ -103,6 +107,7 @@ class Warden:
         config = parts.config()
         own = f"{environment.host_name()} {config.nvme.directories or config.control.listen}"
         self._writer = blake2b(own.encode(errors="replace"), digest_size=8).hexdigest()
+        self.clears = SavedClears(parts, missed, self.repository, log_id, self._writer)
 
     def repository(self, url: str = "") -> Repository:
         """Open a target, by default that of the settings. This may block."""
@@ -111,8 +116,8 @@ class Warden:
         impatient = ImpatientTarget(target, lambda: self.tasks.is_stopping)
         return Repository(impatient, self._writer, self.parts.environment)
 
-    def start(self, request: RunTaskRequest, url: str = "") -> LongTask:
-        """Begin a task."""
+    def start(self, request: RunTaskRequest, url: str = "", undoes: str = _UNDOES) -> LongTask:
+        """Begin a task. ``undoes`` is the first note of a restore."""
         name, config = request.task, self.parts.config().backup
         if request.tenant:
             require_name(request.tenant, "the tenant")
@@ -122,6 +127,7 @@ class Warden:
 
         def restore_one(at: Repository, told: Advance) -> TaskOutcome:
             outcome = restore(self.parts, at, request, told)
+            outcome.notes.insert(0, undoes)
             if not request.tenant and "skipped_conversations" not in outcome.figures:
                 self._own.restored.add(outcome.backup)
                 if "outdated_conversations" not in outcome.figures:
@@ -211,7 +217,7 @@ class Warden:
         causes = {name: cause for name, cause in self._flaws.copy().items() if cause}
         if self.parts.config().backup.target:
             causes |= self._own.causes()
-            if failures := list(self._failures.values()):
+            if failures := [*filter(None, [*self._failures.values(), self.clears.failure])]:
                 causes["backup_failed"] = failures[0]
         return causes
 
@@ -279,10 +285,13 @@ class Warden:
         backup, cause = await asyncio.to_thread(self._newest_usable, url)
         if backup:
             _log.info("restoring backup %s from %s", backup, url)
-            await self._missed.note_restore(made_ms(backup), self.parts.once_persistent)
+            log_id = await asyncio.to_thread(lambda: self.repository(url).log_id_of(backup))
+            cause = await asyncio.to_thread(self.clears.learn, log_id, made_ms(backup)) or cause
+            await self._missed.note_restore(made_ms(backup), log_id, self.parts.once_persistent)
             request = RunTaskRequest(task="restore", backup=backup)
+            undoes = _UNDOES_NOTHING if self.parts.config().cluster.listen else _UNDOES_ALONE
             try:
-                outcome = await asyncio.shield(self.start(request, url).ended)
+                outcome = await asyncio.shield(self.start(request, url, undoes).ended)
                 if outdated := outcome.figures.get("outdated_values"):
                     cause = f"{outdated} NVMe values of backup {backup} are not restored"
                 if skipped := outcome.figures.get("skipped_conversations"):

@@ -7,7 +7,7 @@ task ends with the node's removal, or when its caller leaves.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from threading import Event
 
@@ -20,8 +20,7 @@ from dpu_agent.features.clearing.fence import engines_kept_out
 from dpu_agent.features.clearing.finding import blocks_in, find_namespace, find_tenant
 from dpu_agent.features.clearing.missed_clears import MissedClears
 from dpu_agent.features.clearing.removal import Removal
-from dpu_agent.features.clearing.scope import Scope
-from dpu_agent.features.clearing.tenant_blocks import TenantBlocks
+from dpu_agent.features.clearing.scope import Scope, Taken
 from dpu_agent.segments.requests import Advance
 from kvlane.control.conversations import require_name
 from kvlane.control.v1.durability_pb2 import RunTaskRequest, TaskOutcome
@@ -38,10 +37,24 @@ _TAKE_PERSISTENT = _CLEAR_PERSISTENT, _ERASE
 _TASKS = _FIND, _FIND_NAMESPACE, *_REMOVALS, *(_PAUSE + each for each in _REMOVALS)
 _LOOK_EVERY_S = 0.05
 _HIGHEST_GENERATION = 1 << 62
+_LATEST_MS = 1 << 43
+"""Its nanoseconds fit a stamp."""
 
 StartTask = Callable[[RunTaskRequest], LongTask]
 RunThere = Callable[[RunTaskRequest, str, Advance], TaskOutcome]
 """Runs a task at the node that its request names, for an identity."""
+
+
+def requests_to_repeat(taken: Taken, generation: int) -> tuple[RunTaskRequest, RunTaskRequest]:
+    """Return the pause and the removal by which a node repeats a clear."""
+    task = _CLEAR_NAMESPACES if taken.scope.namespaces else _CLEAR
+    request = partial(
+        RunTaskRequest,
+        tenant=taken.scope.tenant,
+        namespaces=taken.scope.namespaces,
+        persistent_before_ms=taken.persistent_before_ms,
+    )
+    return request(task=_PAUSE + task), request(task=task, generation=generation)
 
 
 class Clearing(Feature):
@@ -49,16 +62,21 @@ class Clearing(Feature):
 
     def __init__(self, parts: AgentParts) -> None:
         super().__init__(parts)
-        self._pauses: dict[tuple[str, Scope], Event] = {}
+        self._pauses: dict[tuple[str, Taken], Event] = {}
         """The pause that is in force, by its task and scope. The event ends it."""
         self.starters: dict[str, StartTask] = dict.fromkeys(_TASKS, self._start)
         """The tasks of clears and erasures, by name. Only these pass from node to node."""
         self._run_there: RunThere | None = None
         self.missed = MissedClears(parts)
+        self._save_record: Callable[[], Iterable[str]] = tuple
 
     def add_task(self, name: str, start: StartTask) -> None:
         """Take a later feature's part in an erasure."""
         self.starters[name] = start
+
+    def save_record_by(self, save: Callable[[], Iterable[str]]) -> None:
+        """Have each removal's thread call a later feature, which returns notes for the outcome."""
+        self._save_record = save
 
     def join(self, run_there: RunThere) -> None:
         """Pass tasks on to the other nodes of a cluster."""
@@ -91,12 +109,17 @@ class Clearing(Feature):
         if task == _FIND_NAMESPACE:
             find = partial(find_namespace, self.parts, min(scope.namespaces))
             return tasks.start(_FIND, name, find, 0)
+        taken = Taken(scope, task in _TAKE_PERSISTENT)
+        if request.HasField("persistent_before_ms"):
+            if taken.all_persistent or request.persistent_before_ms > _LATEST_MS:
+                raise ConfigError("persistent_before_ms is for a clear of cache; pass a Unix time")
+            taken = Taken(scope, persistent_before_ms=request.persistent_before_ms)
         if name != task:
-            return tasks.start(_PAUSE, name, partial(self._pause, task, scope), 0)
+            return tasks.start(_PAUSE, name, partial(self._pause, task, taken), 0)
         if request.generation > _HIGHEST_GENERATION:
             raise ConfigError("the generation is above 2^62; pass the time in milliseconds")
         least = request.generation or self.parts.environment.wall_ms()
-        return tasks.start(_CLEAR, name, partial(self._remove, task, scope, least), 0)
+        return tasks.start(_CLEAR, name, partial(self._remove, task, taken, least), 0)
 
     def _scope_of(self, task: str, request: RunTaskRequest) -> Scope:
         tenant, namespaces = request.tenant, frozenset(request.namespaces)
@@ -118,18 +141,20 @@ class Clearing(Feature):
             return names_around(scope.tenant, self.parts.sources)
         return scope.fenced_names
 
-    def _removal(self, task: str, whose: TenantBlocks) -> Removal:
-        takes_persistent = task in _TAKE_PERSISTENT
-        return Removal(self.parts, whose, erases=task == _ERASE, takes_persistent=takes_persistent)
+    def _removal(self, task: str, taken: Taken) -> Removal:
+        if taken.persistent_before_ms is not None:
+            return self.missed.removal(taken)
+        whose, erases = blocks_in(self.parts, taken.scope), task == _ERASE
+        return Removal(self.parts, whose, erases=erases, takes_persistent=taken.all_persistent)
 
-    def _pause(self, task: str, scope: Scope, advance: Advance) -> TaskOutcome:
+    def _pause(self, task: str, taken: Taken, advance: Advance) -> TaskOutcome:
         """Its progress is complete once no block that is to go can reach a member or an engine."""
-        parts, has_ended = self.parts, Event()
-        removal = self._removal(task, blocks_in(parts, scope))
+        parts, scope, has_ended = self.parts, taken.scope, Event()
+        removal = self._removal(task, taken)
         with engines_kept_out(parts, self._fenced_by(scope)):
             try:
                 parts.on_loop(parts.agent.replicas.restrict_sends(removal.spares))
-                self._pauses[task, scope] = has_ended
+                self._pauses[task, taken] = has_ended
                 while not has_ended.is_set():
                     advance(1, 1)
                     has_ended.wait(_LOOK_EVERY_S)
@@ -138,23 +163,23 @@ class Clearing(Feature):
                 parts.on_loop(parts.agent.replicas.restrict_sends(None))
         return TaskOutcome()
 
-    def _remove(self, task: str, scope: Scope, generation: int, advance: Advance) -> TaskOutcome:
-        pause, whose = self._pauses.get((task, scope)), blocks_in(self.parts, scope)
+    def _remove(self, task: str, taken: Taken, generation: int, advance: Advance) -> TaskOutcome:
+        pause, scope = self._pauses.get((task, taken)), taken.scope
         generations = self.parts.agent.generations
         with engines_kept_out(self.parts, fenced := self._fenced_by(scope)):
             is_durable = generations.advance(fenced, generation)
             if task == _ERASE:
-                outcome = erase(self.parts, whose, advance)
+                outcome = erase(self.parts, blocks_in(self.parts, scope), advance)
             else:
-                outcome = self._removal(task, whose).run(advance)
+                outcome = self._removal(task, taken).run(advance)
             # A backup that began before this moment may have the blocks.
-            removals = scope.removals(takes_persistent=task in _TAKE_PERSISTENT)
-            ends_ms = dict.fromkeys(removals, self.parts.environment.wall_ms())
+            ends_ms = dict.fromkeys(taken.texts(), self.parts.environment.wall_ms())
             generations.learn(Record(generations.record.start_ms, {}, ends_ms))
             # An engine would not save a block that its agent still finds at this one.
             self.parts.on_loop(self.parts.agent.replicas.withdraw_losses())
         if pause is not None:
             pause.set()
+        outcome.notes.extend(self._save_record())
         if not is_durable:
             outcome.is_flawed = True
             outcome.notes.append(

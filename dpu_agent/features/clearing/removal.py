@@ -2,7 +2,7 @@
 
 Invariants: a held block is removed only by an erasure, and a persistent one only if that is asked
 for. The check for a hold and the removal run in the ledger's thread, in which holds change, and the
-tier thread checks for persistence.
+tier thread checks for persistence. The check of a stamp runs on the loop, on which stores stamp.
 """
 
 from __future__ import annotations
@@ -13,7 +13,10 @@ from queue import Empty, SimpleQueue
 
 import numpy as np
 
+from dpu_agent.base.key_set import KeySet
 from dpu_agent.cache.cursor import PIECE_SLOTS, Piece, copies_of, pieces
+from dpu_agent.cluster.limits import MS
+from dpu_agent.cluster.stamps import OLDEST
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.core.local_blocks import NOT_FOUND
 from dpu_agent.features.clearing.finding import count_doubtful
@@ -42,10 +45,15 @@ class Removal:
         *,
         erases: bool,
         takes_persistent: bool = False,
-        may_take: Callable[[KeyArray], Mask] | None = None,
+        persistent_before_ms: int = 0,
+        once_persistent: KeySet | None = None,
     ) -> None:
-        """With ``takes_persistent``, only held blocks stay. ``may_take`` narrows the walk."""
-        self._may_take = may_take
+        """With ``takes_persistent``, only held blocks stay.
+
+        Else persistent ones, and those in ``once_persistent``, go only if their stamps are older
+        than ``persistent_before_ms``.
+        """
+        self._floor, self._once_persistent = persistent_before_ms * MS, once_persistent or KeySet()
         self._parts, self._blocks = parts, parts.blocks
         self._whose, self._erases, self._takes_persistent = whose, erases, takes_persistent
         self._keeper = parts.feature(Conversations).keeper
@@ -64,9 +72,16 @@ class Removal:
         if not self._erases:
             is_own &= ~self._blocks.are_needed(keys)
             if not self._takes_persistent:
-                is_own &= ~self._blocks.may_be_persistent(keys)
+                is_lasting = self._blocks.may_be_persistent(keys) | self._once_persistent.has(keys)
+                is_own &= ~is_lasting | self._are_old(keys)
         is_spared &= ~is_own
         return is_spared
+
+    def _are_old(self, keys: KeyArray) -> Mask:
+        """A block that no cluster has stamped may be of any age."""
+        stamps = self._blocks.versions(keys)["stamp"] if self._floor else np.zeros(len(keys))
+        is_old: Mask = (stamps > OLDEST) & (stamps < self._floor)
+        return is_old
 
     def run(self, advance: Advance) -> TaskOutcome:
         """Remove the blocks, and count them."""
@@ -121,8 +136,6 @@ class Removal:
     def _remove(self, piece: Piece) -> Piece:
         """Remove the tenant's blocks of a piece, and return those that stay."""
         piece = piece.only(self._whose.are_own(piece))
-        if self._may_take is not None:
-            piece = piece.only(self._may_take(piece.keys))
         if not len(piece.keys):
             return piece
         if self._erases:
@@ -164,8 +177,13 @@ class Removal:
             ) from None
 
     def _discard_unheld(self, keys: KeyArray, tell: Callable[[bool], None]) -> None:
-        names = key_names(keys[~self._blocks.are_needed(keys)])
-        self._blocks.discard(names, tell, takes_persistent=self._takes_persistent)
+        keys = keys[~self._blocks.are_needed(keys)]
+        if len(old := keys[self._are_old(keys)]):
+            deleting = self._blocks.delete_older(old, np.full(len(old), self._floor))
+            self._is_durable &= KeyStatus.ABORTED not in self._parts.on_loop(deleting)
+        if not self._takes_persistent:
+            keys = keys[~self._once_persistent.has(keys)]
+        self._blocks.discard(key_names(keys), tell, takes_persistent=self._takes_persistent)
 
     def _count_lowest_copies(self, piece: Piece) -> int:
         """Count the blocks that no lower tier has, so that each counts once."""

@@ -9,13 +9,16 @@ silence, and no pause outlasts the command that has asked for it.
 from __future__ import annotations
 
 import asyncio
+import logging
 from contextlib import ExitStack, closing, suppress
 from hashlib import blake2b
 
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.core.generations import ALL, Record
-from dpu_agent.features.clearing.feature import Clearing
+from dpu_agent.features.clearing.feature import Clearing, requests_to_repeat
 from dpu_agent.features.clearing.fence import end_engines
+from dpu_agent.features.clearing.missed_clears import name_of
+from dpu_agent.features.clearing.scope import Taken, parse_removal
 from dpu_agent.features.cluster.transport.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.features.cluster.transport.sockets import PEER_ERRORS, Channel, reason_of
 from dpu_agent.security.guard import OK
@@ -23,11 +26,15 @@ from dpu_agent.segments.requests import Advance
 from kvlane.cluster.v1.gossip_pb2 import ClearRecord, Packet, PassedTask
 from kvlane.control.status import class_name_of, error_named
 from kvlane.control.v1.durability_pb2 import RunTaskRequest, RunTaskResponse, TaskOutcome
-from kvlane.errors import AgentUnreachableError, KvlaneError
+from kvlane.errors import AgentUnreachableError, CapacityError, KvlaneError
 
 _ROUND_S, _FIRST_ROUND_S = 0.25, 2.0
 _TELL_EVERY_S = 0.05
 _LONGEST_SILENCE_S = 30.0
+_FIRST_RETRY_S, _LONGEST_RETRY_S = 1.0, 600.0
+_RESTORER = "backup.restore_from"
+"""The identity of a repeated clear in the audit log."""
+_log = logging.getLogger(__name__)
 
 
 def _digest_of(record: Record) -> int:
@@ -110,6 +117,86 @@ class PassedTasks:
         edge.serve("task", self._on_task)
         self._clearing.join(self._run_there)
 
+    async def keep_repeating(self) -> None:
+        """Run the owed clears on all nodes, for ever. Each run costs their scope its cache."""
+        missed, retry_s = self._clearing.missed, _FIRST_RETRY_S
+        awaited: dict[str, set[str]] = {}
+        """The nodes that were away when all others ran a clear, which waits for one of them."""
+        while True:
+            await asyncio.sleep(_ROUND_S)
+            for text in missed.gap.owed:
+                away = self._away()
+                if text in awaited and awaited[text] <= away:
+                    continue
+                try:
+                    await self._repeat(taken := parse_removal(text))
+                except KvlaneError as error:
+                    _log.warning("%s is tried again: %s", name_of(taken), error.cause)
+                    await asyncio.sleep(retry_s)
+                    retry_s = min(2 * retry_s, _LONGEST_RETRY_S)
+                    continue
+                retry_s = _FIRST_RETRY_S
+                if away := away | self._away():
+                    awaited[text] = away
+                    _log.warning("%s waits for %s", name_of(taken), ", ".join(sorted(away)))
+                else:
+                    await missed.settle(text)
+                    _log.info("%s has ended on all nodes", name_of(taken))
+
+    def _away(self) -> set[str]:
+        """Nodes of 0.4.0 take no passed task, so they count until their upgrade."""
+        roster = self._edge.node.roster
+        earlier = (e.address for e in roster.by_boot.values() if not e.member.clears_digest)
+        return {*roster.away(), *earlier}
+
+    async def _repeat(self, taken: Taken) -> None:
+        """Pause and clear the running nodes. One that fails raises after the others are done."""
+        roster, failures = self._edge.node.roster, list[KvlaneError]()
+        pause, removal = requests_to_repeat(taken, self._parts.environment.wall_ms())
+        boots, pauses = set(roster.by_boot), dict[str, asyncio.Task[TaskOutcome]]()
+        try:
+            # Rivals pause in the same order, so one of them gets all nodes.
+            for address in sorted({e.address for e in roster.by_boot.values()} - self._away()):
+                try:
+                    pauses[address] = await self._paused(_at(address, pause))
+                except CapacityError:
+                    raise
+                except KvlaneError as error:
+                    failures.append(_of_node(address, error))
+            for address, pausing in pauses.items():
+                try:
+                    await self._follow(_at(address, removal), _RESTORER, lambda *_: None)
+                    await pausing
+                except KvlaneError as error:
+                    failures.append(_of_node(address, error))
+        finally:
+            for pausing in pauses.values():
+                pausing.cancel()
+            await asyncio.gather(*pauses.values(), return_exceptions=True)
+        if failures:
+            raise failures[0]
+        if roster.by_boot.keys() - boots:
+            raise AgentUnreachableError("a node has joined, and may have been handed blocks")
+
+    async def _paused(self, request: RunTaskRequest) -> asyncio.Task[TaskOutcome]:
+        """Return a pause once it is in force."""
+        has_news = asyncio.Event()
+
+        def note_progress(done_bytes: int, _total_bytes: int) -> None:
+            if done_bytes:
+                has_news.set()
+
+        pausing = asyncio.create_task(self._follow(request, _RESTORER, note_progress))
+        pausing.add_done_callback(lambda _: has_news.set())
+        try:
+            await has_news.wait()
+        except asyncio.CancelledError:
+            pausing.cancel()
+            raise
+        if pausing.done():
+            pausing.result()
+        return pausing
+
     def _run_there(self, request: RunTaskRequest, identity: str, advance: Advance) -> TaskOutcome:
         return self._parts.on_loop(self._follow(request, identity, advance))
 
@@ -153,6 +240,15 @@ class PassedTasks:
         except KvlaneError as error:
             last = PassedTask(error_class=class_name_of(error), error=str(error))
         channel.send(Packet(task=last))
+
+
+def _at(address: str, request: RunTaskRequest) -> RunTaskRequest:
+    (passed := RunTaskRequest(node=address)).MergeFrom(request)
+    return passed
+
+
+def _of_node(address: str, error: KvlaneError) -> KvlaneError:
+    return AgentUnreachableError(f"at node {address}, {error}")
 
 
 async def _exchange(channel: Channel, packet: Packet) -> PassedTask:

@@ -23,7 +23,7 @@ from kvlane.kernels.warm_ups import CLUSTER, device_sets
 from kvlane.transport.verbs.transports import TCP
 
 if TYPE_CHECKING:
-    from dpu_agent.features.cluster.clears import SharedRecord
+    from dpu_agent.features.cluster.clears import PassedTasks, SharedRecord
     from dpu_agent.features.cluster.key_agreement import KeyAgreement
     from dpu_agent.features.cluster.member import ClusterMember
 
@@ -37,6 +37,7 @@ class Cluster(Feature):
     RELOADABLE = ("cluster.handover_ms", "cluster.shared.*")
     _member: ClusterMember
     _clears: SharedRecord
+    _tasks: PassedTasks
     _keys: KeyAgreement
 
     @staticmethod
@@ -109,7 +110,7 @@ class Cluster(Feature):
         self._is_open = True
         self._clears = SharedRecord(parts, self._member.edge)
         self._member.precede_serving(self._clears.catch_up)
-        PassedTasks(parts, self._member.edge)
+        self._tasks = PassedTasks(parts, self._member.edge)
         self._keys = KeyAgreement(parts, self._member.edge)
 
     def services(self) -> Iterable[AddService]:
@@ -123,7 +124,11 @@ class Cluster(Feature):
         return {"cluster": self._member.node.mail.address}
 
     def loops(self) -> Mapping[str, Loop]:
-        return {"keys of tenants": self._keys.keep_agreeing, "clears": self._clears.keep_sharing}
+        return {
+            "keys of tenants": self._keys.keep_agreeing,
+            "clears": self._clears.keep_sharing,
+            "repeated clears": self._tasks.keep_repeating,
+        }
 
     def check_reload(self, config: AgentConfig) -> None:
         self._member.check_reload(config)

@@ -1,9 +1,13 @@
 """``backup.restore_from`` brings back nothing that a later clear took, and all that it spared."""
 
 import shutil
+from contextlib import closing
 
 import pytest
 
+from host_driver.control import ControlClient
+from host_driver.tasks import outcome_of, request_for
+from kvlane.errors import ConfigError
 from tests.support.agent import customers
 from tests.support.backup.backups import run, running, target_in
 from tests.support.cluster import clusters
@@ -99,19 +103,141 @@ def test_a_node_repeats_its_clusters_later_clears_before_it_serves(tmp_path, is_
         assert counts(new) == counts(other) == LEFT
 
 
-def test_a_clear_that_a_serving_node_learns_of_spares_its_new_blocks(tmp_path):
-    with clusters.cluster_of(0, clusters.shared(copies=1)) as cluster:
-        _, options = lose_a_cleared_node(cluster, tmp_path)
-    with clusters.cluster_of(1, clusters.shared(copies=1)) as cluster:
-        new = cluster.add(*options)
-        PLAIN.store(new, NAMES[0], [20], persistent=False)
-        PLAIN.store(new, NAMES[0], [21])
-        assert counts(new)[0] == len(CACHE) + len(KEPT)
-        (witness := tmp_path / "witness").mkdir()
-        shutil.copy(tmp_path / "other/generations.json", witness)
-        late = cluster.add(*clusters.files_in(witness))
-        wait_until(lambda: new.log.read_text().count("run that clear again") == len(CLEARS))
-        late.kill()  # it may have taken its share
+def serve_without_the_record(cluster, folder):
+    """Return a restored node, and a function that starts one which knows of the clears."""
+    with clusters.cluster_of(0, clusters.shared(copies=1)) as former:
+        _, options = lose_a_cleared_node(former, folder)
+    shutil.rmtree(folder / "target/clears")
+    new = cluster.add(*options)
+    assert counts(new) == [len(CACHE) + len(KEPT)] * len(NAMES)
+    (witness := folder / "witness").mkdir()
+    shutil.copy(folder / "other/generations.json", witness)
+    return new, lambda: cluster.add(*clusters.files_in(witness))
+
+
+def wait_for_all(agent, words):
+    wait_until(lambda: agent.log.read_text().count(words) == len(CLEARS))
+
+
+def test_a_late_clear_is_repeated_on_all_nodes_and_spares_newer_persistent_blocks(tmp_path):
+    with clusters.cluster_of(0, clusters.shared(copies=2)) as cluster:
+        files = clusters.files_in(tmp_path / "peer")
+        peer = cluster.add(*files, target_in(tmp_path / "later"))
+        new, add_witness = serve_without_the_record(cluster, tmp_path)
+        clusters.await_repair(cluster)
+        assert counts(peer) == counts(new)  # the peer takes copies
+        for name in NAMES:
+            PLAIN.store(peer, name, [20])
+        PLAIN.store(peer, NAMES[0], KEPT[:1])  # a cleared block is written anew
+        run(peer, "backup create")
+        late = add_witness()
+        wait_for_all(new, "has ended on all nodes")
+        left = [1, *LEFT[1:]]
+        assert counts(new) == counts(peer) == counts(late) == left
+        assert all(PLAIN.count(new, name, [20]) for name in NAMES)
+    with running(*files_at(tmp_path / "last"), target_in(tmp_path / "later", "restore_from")) as a:
+        assert counts(a)[0] == 1
+        assert all(PLAIN.count(a, name, [20]) for name in NAMES)
+
+
+def test_a_late_clear_is_owed_over_restarts_until_each_node_has_run_it(tmp_path):
+    with clusters.cluster_of(0, clusters.shared(copies=2)) as cluster:
+        cluster.add(*clusters.files_in(tmp_path / "first"))
+        peer = cluster.add(*(files := clusters.files_in(tmp_path / "peer")))
+        new, add_witness = serve_without_the_record(cluster, tmp_path)
+        clusters.await_repair(cluster)
+        assert counts(peer) == counts(new)
+        peer.kill()
         cluster.settle()
-        assert counts(new) == LEFT
-        assert PLAIN.count(new, NAMES[0], [20, 21]) == 2
+        add_witness()
+        wait_for_all(new, f"waits for {peer.address}")
+        new = clusters.restart(cluster, new, *clusters.files_in(tmp_path / "new"))
+        wait_for_all(new, f"waits for {peer.address}")
+        peer = clusters.restart(cluster, peer, *files)
+        wait_for_all(new, "has ended on all nodes")
+        assert counts(peer) == counts(new) == LEFT
+
+
+@pytest.mark.parametrize(("task", "before_ms"), [("clear persistent", 1), ("clear", 1 << 63)])
+def test_a_malformed_repeat_is_refused(task, before_ms):
+    with running() as agent, closing(ControlClient(agent.control, 60_000)) as control:
+        request = request_for(task, persistent_before_ms=before_ms)
+        with pytest.raises(ConfigError, match="persistent_before_ms"):
+            outcome_of(control.run_task(request), None)
+
+
+def both(target):
+    return target_in(target), target_in(target, "restore_from")
+
+
+@pytest.mark.parametrize("has_files", [True, False])
+def test_clears_outlast_total_losses_beside_the_backups(tmp_path, has_files):
+    def files(name):
+        return files_at(tmp_path / name) if has_files else ()
+
+    with running(*files_at(tmp_path / "old"), target_in(target := tmp_path / "target")) as agent:
+        back_up_and_clear(agent)
+        run(agent, "backup prune --keep=1")
+        run(agent, "backup verify")
+    with running(*files("second"), *both(target)) as agent:
+        assert counts(agent) == LEFT
+        run(agent, "clear --yes --persistent --tenant=bank")
+    with running(*files("third"), *both(target)) as agent:
+        assert counts(agent) == [*LEFT[:-1], 0]
+        assert "deleted after this backup are back" in run(agent, "backup restore")["notes"][0]
+
+
+def test_a_whole_cluster_is_restored_without_its_cleared_blocks(tmp_path):
+    with clusters.cluster_of(0, clusters.shared(copies=2)) as cluster:
+        nodes = [
+            cluster.add(*clusters.files_in(tmp_path / f"old-{e}"), target_in(tmp_path / e))
+            for e in "ab"
+        ]
+        cluster.settle()
+        fill(nodes[0])
+        for each in nodes:
+            run(each, "backup create")
+        for options in CLEARS:
+            run(nodes[0], f"clear --yes {options}")
+    with clusters.cluster_of(0, clusters.shared(copies=2)) as cluster:
+        nodes = [
+            cluster.add(*clusters.files_in(tmp_path / f"new-{e}"), *both(tmp_path / e))
+            for e in "ab"
+        ]
+        cluster.settle()
+        assert counts(nodes[0]) == counts(nodes[1]) == LEFT
+        assert " back." not in nodes[0].log.read_text()
+
+
+def test_a_clear_does_not_concern_other_agents_backups_in_a_shared_target(tmp_path):
+    with running(*files_at(tmp_path / "a"), target_in(target := tmp_path / "target")) as first:
+        fill(first)
+        seed = run(first, "backup create")["backup"]
+        with running(*both(target)) as clone, running(target_in(target)) as stranger:
+            run(first, "backup create")
+            for each in clone, stranger:
+                run(each, "clear --yes --persistent")
+        with running(*both(target)) as successor:
+            assert counts(successor) == [len(CACHE) + len(KEPT)] * len(NAMES)
+        (target / "clears/notes.txt").touch()
+        newest = run(first, f"backup prune --remove={seed}") and run(first, "backup list")
+        assert len(list((target / "clears").iterdir())) == 2  # with the clone's of the seed's log
+        run(first, f"backup prune --remove={newest['backups'][0]['id']}")
+        assert [each.name for each in (target / "clears").iterdir()] == ["notes.txt"]
+
+
+def test_a_clear_ends_without_its_target_and_is_saved_later(tmp_path):
+    with running(*files_at(tmp_path / "old"), target_in(target := tmp_path / "target")) as agent:
+        fill(agent)
+        run(agent, "backup create")
+        target.rename(tmp_path / "unmounted")
+        assert "not yet recorded" in run(agent, "clear --yes --persistent")["notes"][0]
+        assert not target.exists()
+        (tmp_path / "unmounted").rename(target)
+        wait_until(lambda: any(target.glob("clears/[!.]*")))
+    with running(target_in(target, "restore_from")) as agent:
+        assert not any(counts(agent))
+    next((target / "clears").iterdir()).write_text("damaged")
+    with running(*both(target)) as agent, closing(ControlClient(agent.control, 60_000)) as control:
+        assert all(counts(agent))
+        wait_until(lambda: "clears/" in control.stats().conditions["restore_incomplete"])

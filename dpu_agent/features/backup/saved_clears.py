@@ -1,0 +1,128 @@
+"""The removals of the record of clears, saved beside the backups so that they outlast all disks.
+
+Unrelated agents may share a target, so an object's name says which backups its clears concern:
+``LOG`` those of the agent's own log, and ``LOG.MS.WRITER`` those of a log that it has restored at
+its start, up to the restored one. Each object has one writer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from collections.abc import Callable, Collection, Mapping
+from hashlib import sha256
+
+from dpu_agent.base.mirrored_file import MAX_FILE_BYTES
+from dpu_agent.core.feature import AgentParts
+from dpu_agent.core.generations import Record
+from dpu_agent.features.backup.repository import Repository
+from dpu_agent.features.backup.targets import BackupTarget
+from dpu_agent.features.clearing.missed_clears import MissedClears
+from kvlane.errors import KvlaneError, StorageFormatError
+
+CLEARS = "clears"
+_NAME = re.compile(r"(?P<log>[0-9a-f]{32})(\.(?P<until_ms>[0-9]{1,20})\.\w+)?")
+_VERSION = 1
+_LOOK_EVERY_S, _RETRY_S = 0.5, 5.0
+_CLEAR_WAITS_S = 2.0
+_GROWTH_BYTES = 4 << 20
+"""An object may grow between its listing and its read."""
+
+
+class SavedClears:
+    """Lives on the agent's loop, unless a method says otherwise."""
+
+    def __init__(
+        self,
+        parts: AgentParts,
+        missed: MissedClears,
+        repository: Callable[[str], Repository],
+        log_id: bytes,
+        writer: str,
+    ) -> None:
+        self._parts, self._missed, self._repository = parts, missed, repository
+        self._log_id, self._writer = log_id, writer
+        self._turn = asyncio.Lock()
+        self._saved: tuple[str, Mapping[str, int]] = "", {}
+        self.failure = ""
+        """The cause for which the target lacks a clear."""
+
+    async def keep_saving(self) -> None:
+        """Follow the record and the setting, for ever."""
+        while True:
+            await asyncio.sleep(_RETRY_S if await self._save() else _LOOK_EVERY_S)
+
+    def save_briefly(self) -> list[str]:
+        """Save the record from a clear's thread, and return a note if that is left for later."""
+        saving = asyncio.run_coroutine_threadsafe(self._save(), self._parts.loop)
+        try:
+            cause = saving.result(_CLEAR_WAITS_S)
+        except TimeoutError:
+            cause = "the target is slow to answer"
+        note = (
+            f"This clear is not yet recorded beside the backups, because {cause}. The agent keeps "
+            f"trying; until then, backup.restore_from could undo it after a loss of all disks."
+        )
+        return [note] if cause else []
+
+    async def _save(self) -> str:
+        async with self._turn:
+            url = self._parts.config().backup.target
+            removals = self._parts.agent.generations.record.removals
+            try:
+                if url and removals and (url, removals) != self._saved:
+                    await asyncio.to_thread(self._write, url, removals)
+                    self._saved = url, removals
+                self.failure = ""
+            except KvlaneError as error:
+                self.failure = error.cause
+            return self.failure
+
+    def _write(self, url: str, removals: Mapping[str, int]) -> None:
+        target, gap = self._repository(url).target, self._missed.gap
+        text = json.dumps({"format": _VERSION, "removals": {**removals}}).encode()
+        content = sha256(text).hexdigest().encode() + b"\n" + text
+        target.put(CLEARS, self._log_id.hex(), content)
+        if gap.log_id:
+            target.put(CLEARS, f"{gap.log_id}.{gap.backup_ms}.{self._writer}", content)
+
+    def learn(self, log_id: bytes, backup_ms: int) -> str:
+        """Add a backup's clears to the record, and return any damage. This blocks."""
+        config, generations = self._parts.config().backup, self._parts.agent.generations
+        damage = ""
+        for url in sorted({config.target, config.restore_from} - {""}):
+            target = self._repository(url).target
+            for name, nbytes in target.list(CLEARS).items():
+                found = _NAME.fullmatch(name)
+                if not found or found["log"] != log_id.hex():
+                    continue
+                if backup_ms <= int(found["until_ms"] or backup_ms):
+                    try:
+                        removals = _read(target, name, nbytes)
+                        generations.learn(Record(generations.record.start_ms, {}, removals))
+                    except StorageFormatError as error:
+                        damage = str(error)
+        return damage
+
+
+def _read(target: BackupTarget, name: str, nbytes: int) -> dict[str, int]:
+    raw = memoryview(bytearray(min(nbytes + _GROWTH_BYTES, MAX_FILE_BYTES)))
+    checksum, _, text = bytes(raw[: max(target.read(CLEARS, name, raw), 0)]).partition(b"\n")
+    if checksum != sha256(text).hexdigest().encode() or json.loads(text)["format"] != _VERSION:
+        raise StorageFormatError(
+            f"{CLEARS}/{name} in {target.url} is damaged or of a newer release, so cleared blocks "
+            f"may be back; run the clears since the backup again"
+        )
+    return {str(each): int(end_ms) for each, end_ms in json.loads(text)["removals"].items()}
+
+
+def remove_needless(target: BackupTarget, logs: Collection[bytes], kept: Collection[bytes]) -> None:
+    """Remove the clears of the logs that have no ``kept`` backup. A prune calls.
+
+    A restored log that is not among the target's ``logs`` has its backups in another target.
+    """
+    for found in filter(None, map(_NAME.fullmatch, target.list(CLEARS))):
+        log_id = bytes.fromhex(found["log"])
+        if log_id not in kept and (log_id in logs or not found["until_ms"]):
+            target.delete(CLEARS, found[0])
