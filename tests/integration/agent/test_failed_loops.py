@@ -81,7 +81,7 @@ def test_each_failed_loop_is_a_condition_and_restarts(tmp_path, address):
         AgentProcess("--capacity=8MiB", *options, environment=planted) as agent,
         closing(ControlClient(agent.control)) as control,
     ):
-        wait_until(lambda: "backups" in starts.read_text())
+        wait_until(lambda: "reloads" in starts.read_text())  # the last to start
         names = set(starts.read_text().splitlines())
         assert len(names) >= LEAST_LOOPS
 
