@@ -10,6 +10,7 @@ from dpu_agent.features.backup import saved_clears
 from dpu_agent.features.backup.repository import Repository
 from dpu_agent.features.backup.targets import FolderTarget
 from dpu_agent.features.clearing.missed_clears import Gap
+from tests.support.waiting import until
 
 
 def test_a_silent_target_does_not_hold_up_a_clear(tmp_path, monkeypatch):
@@ -30,7 +31,7 @@ def test_a_silent_target_does_not_hold_up_a_clear(tmp_path, monkeypatch):
             assert "slow to answer" in (await asyncio.to_thread(saved.save_briefly))[0]
         finally:
             answers.set()
-        await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
+        await until(lambda: (tmp_path / "clears" / log_id.hex()).exists())
         agent.generations = Generations()
         assert not saved.learn(log_id, 1)
         return agent.generations.record.removals
