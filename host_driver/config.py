@@ -57,7 +57,7 @@ class DriverConfig:
     Compiling kernels does not count. An agent that dies is noticed at once.
 
     ``spin_us``: time to poll for a response before sleeping. It trades processor time for latency,
-    and yields to other threads meanwhile. 0 sleeps at once.
+    and stops while other threads keep the core busy. 0 sleeps at once.
 
     ``verify_checksums``: sum every block (CRC-32) before a store and after a retrieve, and compare
     with the agent.

@@ -43,7 +43,7 @@ from kvlane.kernels.jit import as_int, check, kernel, shared_kernel
 from kvlane.kernels.native._active_set_kernels import activate, deactivate
 from kvlane.kernels.native._clock_kernels import monotonic_ns
 from kvlane.kernels.native._eventfd_kernels import silence
-from kvlane.kernels.native._scheduling_kernels import wait_a_turn
+from kvlane.kernels.native._scheduling_kernels import try_spinning
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import accessor, keep, words_at
@@ -489,8 +489,8 @@ def run(serving: Serving, spin_ns: int, limit_ns: int, wake_fd: int) -> int:
             break
         if worked != 0 or served != 0 or _has_unstarted(server):
             idle_since, patience_ns = now, spin_ns
-        elif now - idle_since < patience_ns:
-            wait_a_turn(now - idle_since)
+        elif now - idle_since < patience_ns and try_spinning(server, now - idle_since):
+            continue
         elif _sleep(serving, limit_ns - (now - start), wake_fd, now) == FAULT:
             return FAULT
         else:

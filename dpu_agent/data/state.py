@@ -124,6 +124,7 @@ class Server:
     named_holders: Address[int]  # with the input HOLDER_FOUND: a boot number or 0 for each key
     busy_ns: int  # time in which the lane has worked, in this loop or in Python
     left_at: int  # time at which the loop last returned to Python
+    owed_sleeps: int  # as a ``Spinner``
     offloads: int  # 1 = the lane has an offload server
     ciphers: Address[Ciphers]  # NULL = the lane has no cipher threads yet
     has_moved: int  # 1 = some connection has has_moved set

@@ -35,11 +35,11 @@ from emulator.roce.state import (
     wqe_at,
 )
 from emulator.wire.frames import BurstRecord, burst_at
-from kvlane.kernels.jit import external, kernel
+from kvlane.kernels.jit import as_int, external, kernel
 from kvlane.kernels.jit.target import TARGET
 from kvlane.kernels.native._clock_kernels import monotonic_ns
 from kvlane.kernels.native._eventfd_kernels import silence
-from kvlane.kernels.native._scheduling_kernels import yield_core
+from kvlane.kernels.native._scheduling_kernels import UNYIELDING_NS, try_spinning
 from kvlane.kernels.native.atomics import fetch_add, full_fence, load_acquire, store_release
 from kvlane.kernels.native.calls import call, exported
 from kvlane.kernels.native.rawmem import stack_words, table_accessor
@@ -62,9 +62,6 @@ _SUBMISSION_BYTES = layout.SUBMISSION.itemsize
 _IDLE_NS = 1_000_000_000
 _SPIN_NS = 1_000_000
 """The loop stays awake so long after work, because waking an idle processor costs many packets."""
-_CROWDED_NS, _CROWDED_PAUSES = 1_000_000, 20
-"""A yield that lasts so long went to a thread that never yields. The loop then naps instead, for
-a multiple of the lost time, because Linux prefers a thread that wakes."""
 _SYS_FUTEX, _SYS_WRITE = (202, 1) if TARGET.machine == "x86_64" else (98, 64)
 _FUTEX_WAKE, _ALL_WAITERS = 1, 0x7FFF_FFFF
 
@@ -237,7 +234,7 @@ def serve(address: Address[Bridge], until_ns: int) -> None:
     bridge = bridge_at(address, 0)
     nic = nic_at(bridge.engine, 0)
     scratch = stack_words(2)
-    worked_at, spin_from = 0, 0
+    worked_at = 0
     while True:
         now = monotonic_ns(scratch.ctypes.data)
         worked = call(bridge.nic_progress, bridge.nic, now, 0, 0)
@@ -249,13 +246,8 @@ def serve(address: Address[Bridge], until_ns: int) -> None:
             return
         if worked != 0:
             worked_at = monotonic_ns(scratch.ctypes.data)
-        elif now < spin_from or now - worked_at > _SPIN_NS:
+        elif now - worked_at > _SPIN_NS or not try_spinning(bridge, as_int(UNYIELDING_NS)):
             _nap(bridge, scratch.ctypes.data)
-        else:
-            yield_core()
-            away_ns = monotonic_ns(scratch.ctypes.data) - now
-            if away_ns > _CROWDED_NS:
-                spin_from = now + min(_CROWDED_PAUSES * away_ns, _IDLE_NS)
 
 
 RECEIVE = exported(_receive)

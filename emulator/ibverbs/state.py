@@ -62,6 +62,7 @@ class Bridge:
     smalls: Address[bytes]  # SMALL_BYTES for each vector
     window: Address[bytes]  # WINDOW_BYTES
     window_from: int  # foreign address of those bytes, or 0
+    owed_sleeps: int  # as a ``Spinner``
 
 
 BRIDGE = dtype_of(Bridge)

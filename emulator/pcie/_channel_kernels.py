@@ -17,7 +17,7 @@ from kvlane.kernels.jit import CHECKS, as_int, check, kernel
 from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS, monotonic_ns
 from kvlane.kernels.native._crc_shift_kernels import appended
 from kvlane.kernels.native._eventfd_kernels import ring, silence
-from kvlane.kernels.native._scheduling_kernels import yield_core
+from kvlane.kernels.native._scheduling_kernels import UNYIELDING_NS, try_spinning, yield_core
 from kvlane.kernels.native.atomics import (
     fetch_add,
     full_fence,
@@ -86,8 +86,9 @@ class Helper:
     patience_ns: int  # time to spin before sleeping
     pieces: int  # pieces copied so far
     sleeps: int
+    owed_sleeps: int  # as a ``Spinner``
     scratch: NDArray[np.int64] = field(("i8", SCRATCH_WORDS))
-    _end: NDArray[np.int64] = field(("i8", 2 * _LINE_WORDS - 5 - SCRATCH_WORDS))
+    _end: NDArray[np.int64] = field(("i8", 2 * _LINE_WORDS - 6 - SCRATCH_WORDS))
 
 
 HELPER = dtype_of(Helper)
@@ -314,8 +315,8 @@ def _look_around(channels: Address[Channels], helper: Helper, scratch: Address[i
             if has_pieces(channels):
                 return True
             spin_hint()
-        yield_core()  # the process that awaits the copy may have woken on this core
-        if load_acquire(channels + _CLOSING) != 0:
+        # This yields, because the process that awaits the copy may have woken on this core.
+        if not try_spinning(helper, as_int(UNYIELDING_NS)) or load_acquire(channels + _CLOSING):
             return False
     return False
 

@@ -27,7 +27,7 @@ from host_driver.command_queue.records import (
 )
 from kvlane.kernels.jit import as_int, check, kernel, shared_kernel
 from kvlane.kernels.native._clock_kernels import monotonic_ns
-from kvlane.kernels.native._scheduling_kernels import wait_a_turn
+from kvlane.kernels.native._scheduling_kernels import try_spinning
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.rawmem import accessor, copy, words_at
 from kvlane.kernels.native.records import NULL, Address
@@ -422,8 +422,8 @@ def run_until(
             return _ASKED
         if worked:
             idle_since = now
-        elif now - idle_since < spin_ns:
-            wait_a_turn(now - idle_since)
+        elif now - idle_since < spin_ns and try_spinning(queue, now - idle_since):
+            continue
         elif not may_sleep:
             return _IDLE
         elif verbs.sleep(calls, leave_at - now, wake_fd, True) == FAULT:

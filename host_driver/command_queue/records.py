@@ -179,6 +179,7 @@ class Queue:
     fault_length: int  # its length
     fault_came: int  # the invalid status or length
     fault_wanted: int  # the expected value
+    owed_sleeps: int  # as a ``Spinner``
 
 
 QUEUE = dtype_of(Queue)

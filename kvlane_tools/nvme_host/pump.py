@@ -14,7 +14,7 @@ from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.calls import FAULT
 from kvlane.transport.verbs.protocols import CompletionQueue, Device, QueuePair
 from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC
-from kvlane_tools.nvme_host._pump_kernels import IDLE, pump
+from kvlane_tools.nvme_host._pump_kernels import IDLE, PUMPING, pump
 
 Row = tuple[int, ...]
 """A work request or a completion, in the order of its record's fields."""
@@ -28,7 +28,9 @@ class Pump:
     """Drives a device for one completion queue, in one thread. Errors are ``VerbsError``."""
 
     def __init__(self, device: Device, cq: CompletionQueue) -> None:
-        self._device, self._cq, self._calls = device, cq.handle, device.calls
+        self._device, self._calls = device, device.calls
+        self._state = np.array([(cq.handle, 0)], PUMPING)
+        self._state_at: Address[Any] = Address(self._state.ctypes.data)
         self._post_send = PROTOTYPE(self._calls.post_send)
         self._post_recv = PROTOTYPE(self._calls.post_recv)
         self._rows = np.zeros(_BATCH, WC)
@@ -38,7 +40,7 @@ class Pump:
     def turn(self, spin_ns: int) -> list[Row] | None:
         """Return the completions of a short turn; None if there was no work for ``spin_ns``."""
         with self._device.hold():
-            count = pump(self._calls, self._cq, self._address, _BATCH, spin_ns)
+            count = pump(self._calls, self._state_at, self._address, _BATCH, spin_ns)
             if count == FAULT:
                 raise self._fault()
         rows: list[Row] | None = None if count == IDLE else self._rows[:count].tolist()

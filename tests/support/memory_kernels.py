@@ -5,13 +5,14 @@ from __future__ import annotations
 import numpy as np
 
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native._scheduling_kernels import wait_a_turn
+from kvlane.kernels.native._scheduling_kernels import try_spinning
 from kvlane.kernels.native.atomics import load_acquire
-from kvlane.kernels.native.rawmem import bytes_at, record_accessor
+from kvlane.kernels.native.rawmem import bytes_at, int_record, record_accessor
 
 ROW = np.dtype([("id", "i8"), ("small", "u1"), ("wide", "<u4"), ("tail", "i8")])
 
 row_at = record_accessor(ROW)
+_spinner_at = record_accessor(int_record("awaited", "owed_sleeps"))
 
 
 @kernel
@@ -44,10 +45,10 @@ def chain_rows(table: int, count: int) -> int:
 
 
 @kernel
-def turns_until(word: int, idle_ns: int, limit: int) -> int:
-    """Turns of a loop that waits for a word to change; ``limit`` at most."""
-    turns = 0
-    while load_acquire(word) == 0 and turns < limit:
-        wait_a_turn(idle_ns)
+def turns_until(words: int, idle_ns: int, limit: int) -> int:
+    """Count the turns of a loop that spins until the first word changes, until it must sleep, or
+    ``limit`` times. The second word has its owed sleeps."""
+    turns, spinner = 0, _spinner_at(words, 0)
+    while turns < limit and load_acquire(words) == 0 and try_spinning(spinner, idle_ns):
         turns += 1
     return turns

@@ -42,7 +42,7 @@ from kvlane.capsule import HEADER_BYTES
 from kvlane.kernels.jit import CHECKS, check, external, kernel
 from kvlane.kernels.native._clock_kernels import monotonic_ns
 from kvlane.kernels.native._eventfd_kernels import silence
-from kvlane.kernels.native._scheduling_kernels import wait_a_turn
+from kvlane.kernels.native._scheduling_kernels import try_spinning
 from kvlane.kernels.native._sleep_kernels import poll_descriptors, watch
 from kvlane.kernels.native.atomics import full_fence, load_acquire, store_release
 from kvlane.kernels.native.calls import call, exported
@@ -184,8 +184,8 @@ def _sleep(address: Address[Bridge], timeout_ns: int, _wake_fd: int, _patient: i
     drives_nic = address == target.first and target.cq != 0
     if bridge.completion_head < bridge.completion_tail or bridge.responded != NULL:
         return 0
-    if drives_nic and now - target.posted_at < _SPIN_NS:
-        wait_a_turn(now - target.posted_at)
+    idle_ns = now - target.posted_at
+    if drives_nic and idle_ns < _SPIN_NS and try_spinning(bridge, idle_ns):
         return 0
     if bridge.waiting != NULL and target.lane_count > 1:
         timeout_ns = min(timeout_ns, _RETRY_NS)

@@ -64,6 +64,7 @@ class Bridge:
     completion_head: int
     completion_tail: int
     completion_room: int
+    owed_sleeps: int  # as a ``Spinner``
     # These need no lock.
     has_news: int
     is_asleep: int

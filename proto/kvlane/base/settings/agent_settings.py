@@ -239,8 +239,8 @@ class DataConfig:
         DEFAULT_SPIN_US,
         "Microseconds for which an idle worker polls before it sleeps.",
         unit="microseconds",
-        rule="Waking adds latency. A polling worker yields to other threads; on a dedicated "
-        "core it may poll for milliseconds.",
+        rule="Waking adds latency. A polling worker yields to other threads, and sleeps instead if "
+        "they keep its core busy; on a dedicated core it may poll for milliseconds.",
         minimum=0,
         maximum=1_000_000,
     )
