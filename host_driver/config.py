@@ -9,13 +9,19 @@ from operator import index
 from pathlib import Path
 
 from host_driver.frozen_options import FrozenOptions
+from kvlane.base.system.processors import usable_processors
 from kvlane.base.text.listed_values import joined
 from kvlane.base.tracing import check_collector
 from kvlane.codecs.cache_layout import CacheLayout
 from kvlane.codecs.steps import parse_pipeline
 from kvlane.control.choices import SERVICE_CLASSES, wants_psp
 from kvlane.errors import ConfigError
-from kvlane.limits import DEFAULT_QUEUE_DEPTH, MAX_QUEUE_DEPTH
+from kvlane.limits import (
+    DEFAULT_QUEUE_DEPTH,
+    DEFAULT_TRANSFER_THREADS,
+    MAX_QUEUE_DEPTH,
+    MAX_TRANSFER_THREADS,
+)
 from kvlane.transport.verbs.transports import require_known, require_unbound
 
 MIN_STAGING_BYTES = 4096
@@ -59,6 +65,9 @@ class DriverConfig:
     ``spin_us``: time to poll for a response before sleeping. It trades processor time for latency,
     and stops while other threads keep the core busy. 0 sleeps at once.
 
+    ``threads``: the threads at each end that move a large call. 0 takes as many as this process
+    has processors, up to 8, while that measures faster. Any other number is always used.
+
     ``verify_checksums``: sum every block (CRC-32) before a store and after a retrieve, and compare
     with the agent.
 
@@ -101,6 +110,7 @@ class DriverConfig:
     transports: str = ""
     near: str = ""
     follows_clears: bool = False
+    threads: int = 0
 
     def __post_init__(self) -> None:
         self._require_kinds()
@@ -119,6 +129,8 @@ class DriverConfig:
             )
         if not 0 <= self.spin_us <= MAX_SPIN_US:
             raise ConfigError(f"spin_us must be 0 to {MAX_SPIN_US}, not {self.spin_us}")
+        if not 0 <= self.threads <= MAX_TRANSFER_THREADS:
+            raise ConfigError(f"threads must be 0 to {MAX_TRANSFER_THREADS}, not {self.threads}")
         for name in _TIMES:
             if getattr(self, name) <= 0:
                 raise ConfigError(f"{name} must be positive, not {getattr(self, name)}")
@@ -126,6 +138,10 @@ class DriverConfig:
     def wants_psp(self) -> bool:
         """Return whether the data path must be encrypted."""
         return wants_psp(self.data_path, has_tls=bool(self.tls_directory))
+
+    def usable_threads(self) -> int:
+        """Return ``threads``, or its default on this machine."""
+        return self.threads or min(usable_processors(), DEFAULT_TRANSFER_THREADS)
 
     def transport_names(self) -> tuple[str, ...]:
         """Return ``transports`` as single names."""
@@ -163,7 +179,7 @@ class DriverConfig:
             raise ConfigError(
                 f"verify_checksums must be True or False, not {self.verify_checksums!r}"
             )
-        for name in ("queue_depth", "staging_bytes", "spin_us"):
+        for name in ("queue_depth", "staging_bytes", "spin_us", "threads"):
             if isinstance(value := getattr(self, name), float) and value.is_integer():
                 object.__setattr__(self, name, int(value))  # such as 64e6
             require_whole(name, getattr(self, name))

@@ -89,6 +89,8 @@ class ControlSession:
     """A region to write and one to read, for a test of the path."""
     generation: int = 0
     clears: control_pb2.ClearTimes = field(default_factory=control_pb2.ClearTimes)
+    lanes: int = 0
+    """The agent's threads that can serve the session's flows."""
 
 
 def _assumed_times(answer: control_pb2.OpenSessionResponse) -> control_pb2.ClearTimes:
@@ -212,6 +214,7 @@ class ControlClient:
             pipeline=answer.pipeline,
             probe_regions=tuple(answer.probe_regions),
             generation=answer.generation,
+            lanes=answer.lanes,
             clears=answer.clears if answer.HasField("clears") else _assumed_times(answer),
             boot_id=answer.boot_id,
         )

@@ -20,6 +20,8 @@ class SessionNews(Enum):
     VANISHING = "vanishing"
     DRAINING = "draining"
     CLOSED = "closed"
+    FLOW_ENDED = "flow ended"
+    """The state stays as it is, and the reason is the flow's number."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +66,8 @@ class OpenedSession:
     queue_depth: int
     pipeline: str = ""
     probe_regions: Sequence[RemoteRegion] = ()
+    lanes: int = 1
+    """The lanes that can serve its flows."""
     generation: int = 0
     start_generation: int = 0
     clears: ClearTimes | None = None

@@ -30,7 +30,6 @@ from kvlane.control.status import status_of
 from kvlane.control.v1 import control_pb2, control_pb2_grpc
 from kvlane.customers import CUSTOMERS
 from kvlane.errors import DrainingError, KvlaneError, ProtocolError
-from kvlane.transport.verbs.transports import TCP
 
 Context = aio.ServicerContext[Any, Any]
 
@@ -39,6 +38,7 @@ _STATES = {
     SessionNews.VANISHING: control_pb2.SESSION_STATE_VANISHING,
     SessionNews.DRAINING: control_pb2.SESSION_STATE_DRAINING,
     SessionNews.CLOSED: control_pb2.SESSION_STATE_CLOSED,
+    SessionNews.FLOW_ENDED: control_pb2.SESSION_STATE_FLOW_ENDED,
 }
 
 
@@ -105,7 +105,7 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
         protections = self._guard.features()
         transports = getattr(self._core, "transports", None)
         offers = transports.offers() if transports else []
-        more += ["flows"] if any(offer.name == TCP for offer in offers) else []
+        more += ["flows"] if offers else []
         return control_pb2.GetCapabilitiesResponse(
             transports=[convert.offer_message(each) for each in offers],
             features=(["offload", "pipelines", CUSTOMERS] if offered else []) + more + protections,
@@ -147,6 +147,7 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
             generation=opened.generation,
             start_generation=opened.start_generation,
             clears=opened.clears,
+            lanes=opened.lanes,
             boot_id=self._core.boot_id,
         )
 

@@ -172,7 +172,9 @@ class Agent:
         self.lanes = Lanes(ports, shared, spin_us)
         self.nic_ports = NicPorts(self.lanes.each)
         self._session_lanes = SessionLanes(self.nic_ports, clock)
-        self._flows = SessionFlows(self._session_lanes, self.guard, fairness, limits)
+        self._flows = SessionFlows(
+            self._session_lanes, self.guard, fairness, limits, self._tell_flow_end
+        )
         self.transports = SessionTransports(self.lanes.each, self.nic_ports, self.guard.sessions)
         self.conditions.sources += self.nic_ports.causes, self.transports.causes
         self.load = LoadMeter(self.lanes.each, self._stores, files, self._table.__len__)
@@ -233,6 +235,7 @@ class Agent:
 
         async def open_in(lane: Lane) -> OpenedSession:
             nonlocal terms
+            self._flows.place(session_id, lane)
             if applicant.is_nvme_host:  # its lanes' devices are bridges, with no slow verb
                 local = await self._session_lanes.run_with(lane, adopt)
                 return OpenedSession(session_id, local, depth, steps.text, [])
@@ -248,7 +251,15 @@ class Agent:
                 raise
             local = await lane.open(session_id, queues, partial(adopt, lane, queues))
             told = self.generations.told(generation, terms) if applicant.follows_clears else ()
-            return OpenedSession(session_id, local, depth, steps.text, probed, *told)
+            return OpenedSession(
+                session_id,
+                local,
+                depth,
+                steps.text,
+                probed,
+                len(self._session_lanes.beside(lane)),
+                *told,
+            )
 
         try:
             opened = await self._session_lanes.open_in_first(
@@ -256,7 +267,7 @@ class Agent:
             )
         except BaseException:
             self._table.abandon(session_id)
-            self._flows.end(session_id)
+            self._flows.forget(session_id)
             self.guard.sessions.pop(session_id, None)
             raise
         self._unmatched.note(namespace.name)
@@ -309,15 +320,13 @@ class Agent:
         for session_id in self._table.ids():
             if session_id not in self._table:
                 continue
-            lane = self._session_lanes.of[session_id]
             try:
                 terms = self.guard.terms_of(self.guard.sessions[session_id])
             except PermissionDeniedError as error:
                 await self._close_if_open(session_id, str(error))
                 continue
             self._flows.apply_quota(session_id)
-            for each in self._session_lanes.sharing(lane):
-                await each.run(partial(each.server.set_terms, session_id, terms))
+            await self._flows.set_terms(session_id, terms)
 
     def watch_entries(self, config: AgentConfig) -> None:
         """Show the settings' tenants, and name those that no session has matched."""
@@ -344,9 +353,9 @@ class Agent:
         session = self._table.remove(session_id)
         self._end_grace(session_id)
         lane, gid = self._session_lanes.leave(session_id)
-        flows = self._flows.end(session_id)
+        commands = self._flows.end(session_id)
         # The closing must finish even if the caller is cancelled.
-        await self._spawn(self._finish_closing(session, lane, flows, gid, reason))
+        await self._spawn(self._finish_closing(session, lane, commands, gid, reason))
 
     async def replace_flow(
         self, session_id: int, number: int, host: QpEndpoint | None
@@ -355,19 +364,18 @@ class Agent:
         self._table.get(session_id)
         if self._flows.drop_number(session_id, number) is not None:
             await self.close_session(session_id, "its last connection was lost")
-        elif host is not None and not self.is_draining() and self._flows.may_add(session_id):
+        elif host is not None and not self.is_draining():
             descriptors.require_for_session()
             self.conditions.require_memory()
             return await self._flows.add(session_id, number, self._table.new_id(), host)
         else:
-            await self._session_lanes.of[session_id].run(lambda: None)  # after the flow's end
+            await self._flows.await_closed(session_id)
         return None
 
     async def register_memory(self, session_id: int, regions: Sequence[RemoteRegion]) -> None:
         """Add regions; see ``AgentCore.register_memory``."""
         self._table.get(session_id)
-        lane = self._session_lanes.of[session_id]
-        await lane.run(lambda: lane.server.register(session_id, regions))
+        await self._flows.register(session_id, regions)
 
     def count_drops(self, session_id: int, drops: Mapping[str, int]) -> None:
         """Count an engine's drops; see ``AgentCore.count_drops``."""
@@ -386,14 +394,7 @@ class Agent:
     async def deregister_memory(self, session_id: int, rkeys: Sequence[int]) -> None:
         """Take regions away; see ``AgentCore.deregister_memory``."""
         self._table.get(session_id)
-        lane = self._session_lanes.of[session_id]
-        ended = asyncio.Event()
-
-        def tell() -> None:
-            self._loop.call_soon_threadsafe(ended.set)
-
-        await lane.run(lambda: lane.server.deregister(session_id, rkeys, tell))
-        await ended.wait()
+        await self._flows.deregister(session_id, rkeys)
 
     async def watch_session(self, session_id: int) -> AsyncGenerator[tuple[SessionNews, str], None]:
         """Yield a session's state changes; see ``AgentCore.watch_session``."""
@@ -562,12 +563,15 @@ class Agent:
         return asyncio.shield(task)
 
     async def _finish_closing(
-        self, session: HostSession, lane: Lane, flows: list[int], gid: bytes, reason: str
+        self,
+        session: HostSession,
+        lane: Lane,
+        counts: Awaitable[list[int]],
+        gid: bytes,
+        reason: str,
     ) -> None:
         # A session that ends without any command may have had a path that drops all packets.
-        if not await self._session_lanes.run_with(
-            lane, lambda each: sum(map(each.server.close, flows))
-        ):
+        if not any(await counts):
             self._session_lanes.avoid(lane, gid)
         self.guard.note_end(session.session_id, reason)
         _log.info("sessions/%d closed: %s", session.session_id, reason)
@@ -593,10 +597,13 @@ class Agent:
         """Report a broken flow; called in the lane's worker."""
         self._loop.call_soon_threadsafe(self._flow_failed, flow_id, reason)
 
+    def _tell_flow_end(self, session_id: int, number: int) -> None:
+        self._table.get(session_id).tell(SessionNews.FLOW_ENDED, str(number))
+
     def _flow_failed(self, flow_id: int, reason: str) -> None:
-        if (session_id := self._flows.drop(flow_id)) is not None:
+        if (session_id := self._flows.take_back(flow_id)) is not None:
             self._end_grace(session_id)
-            self._flows.end(session_id)
+            self._flows.forget(session_id)
             lane, gid = self._session_lanes.leave(session_id)
             self._session_lanes.avoid(lane, gid)
             if lane in self._session_lanes.nvme:

@@ -70,6 +70,7 @@ class Lane:
         self.set_up = SetUpThreads()
         self.sessions = 0
         """The number of sessions on this lane; the agent updates it."""
+        self.most_flows = limits.max_sessions
         self._pool = blocks.pool
         self._died = False
         self._on_death = on_death

@@ -29,11 +29,10 @@ from dpu_agent.security.guard import Guard
 from dpu_agent.telemetry.metrics.figures import DataFigures
 from dpu_agent.tenants.traffic import traffic_of
 from dpu_agent.tiers.lower_tiers import LowerTiers
-from kvlane.limits import MAX_FLOWS
 from kvlane.transport.verbs.backends import transport_of_device
 from kvlane.transport.verbs.health import WatchedDevice
 from kvlane.transport.verbs.protocols import BoundedDevice, Device
-from kvlane.transport.verbs.transports import RDMA, TCP
+from kvlane.transport.verbs.transports import RDMA
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,11 +57,9 @@ def _place_of(blocks: Blocks) -> tuple[str, str]:
 
 
 def _most_sessions(limits: SessionsConfig, blocks: Blocks, lanes: int) -> int:
-    """Return the size of a lane's table of sessions, if its port has so many lanes."""
+    """Return the size of a lane's table of flows, if its port has so many lanes."""
     # A new session takes the emptiest lane of a port, so none exceeds its share.
     most, device = math.ceil(limits.most_sessions() / lanes), blocks.pool.device
-    if _place_of(blocks)[0] == TCP:  # each flow of a session takes a row
-        return min(most * MAX_FLOWS, limits.most_sessions())
     if isinstance(device, BoundedDevice) and not limits.max_sessions:
         fitting = device.max_completions // queue_entries(1, limits.max_queue_depth)
         return max(1, min(most, fitting))

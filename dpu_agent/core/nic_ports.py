@@ -111,6 +111,11 @@ class NicPorts:
                 best.setdefault(_port_of(lane), lane)
         return list(best.values())
 
+    def lanes_beside(self, lane: Lane) -> list[Lane]:
+        """Return all lanes with a lane's transport and port."""
+        place = lane.transport, _port_of(lane)
+        return [each for each in self._lanes if (each.transport, _port_of(each)) == place]
+
     def avoid(self, gid: bytes, lane: Lane, now_ns: int) -> None:
         """Note that a host could not be served through a lane's port, although that may be up."""
         self._avoided.pop(key := (gid, _port_of(lane)), None)

@@ -24,7 +24,7 @@ class SessionLanes:
 
     def __init__(self, ports: NicPorts, clock: Clock) -> None:
         self._ports = ports
-        self._clock = clock
+        self.clock = clock
         self.nvme: list[Lane] = []
         """The lanes of NVMe hosts, whose sessions are open in all of them."""
         self.of: dict[int, Lane] = {}
@@ -35,9 +35,13 @@ class SessionLanes:
         if who.is_nvme_host:
             return self.nvme[:1]
         address = PortAddress(host.gid, host.lid)
-        if lanes := self._ports.lanes_for(address, self._clock(), who.transport):
+        if lanes := self._ports.lanes_for(address, self.clock(), who.transport):
             return lanes
         raise CapacityError("the agent's NIC has failed; see its status, and connect again later")
+
+    def beside(self, lane: Lane) -> list[Lane]:
+        """Return the lanes that a session's further flows may take: all of this lane's port."""
+        return self._ports.lanes_beside(lane)
 
     def sharing(self, lane: Lane) -> list[Lane]:
         """Return all lanes in which the sessions of this one are open."""
@@ -81,6 +85,12 @@ class SessionLanes:
             _log.info("sessions/%d uses %s", session_id, lane.device.port_name)
         return opened
 
+    def move(self, session_id: int, lane: Lane) -> None:
+        """Count a session in the lane of the flow that has become its oldest."""
+        self.of[session_id].sessions -= 1
+        self.of[session_id] = lane
+        lane.sessions += 1
+
     def leave(self, session_id: int) -> tuple[Lane, bytes]:
         """Remove a session's assignment; return its lane and its host's GID."""
         lane = self.of.pop(session_id)
@@ -89,4 +99,4 @@ class SessionLanes:
 
     def avoid(self, lane: Lane, gid: bytes) -> None:
         """Give a host other ports than this lane's for a while."""
-        self._ports.avoid(gid, lane, self._clock())
+        self._ports.avoid(gid, lane, self.clock())

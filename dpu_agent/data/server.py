@@ -293,11 +293,11 @@ class CapsuleServer:
         for flow in self._flows_of(session_id):
             self._terms.apply(flow.index, terms)
 
-    def add_to_session(self, flow_id: int, session_id: int) -> None:
+    def add_to_session(self, flow_id: int, session_id: int, now: int) -> None:
         """Make a connection that ``open`` has just made a further flow of a session."""
         flow = self._by_id[flow_id]
-        flow.regions.add(self._require_flows(session_id)[0].regions.listed)
         self._connections["session"][flow.index] = session_id
+        self._connections["active_until"][flow.index] = now
         # A trace names a command by its session and number.
         self._connections["begun"][flow.index] = (flow_id & 0xFFFF) << 40
 
@@ -305,8 +305,16 @@ class CapsuleServer:
         indices = np.flatnonzero(self._connections["session"] == session_id).tolist()
         return [self._by_index[index] for index in indices if index in self._by_index]
 
-    def _require_flows(self, session_id: int) -> list[Connection]:
-        return self._flows_of(session_id) or [self._require(session_id)]
+    def regions(self, session_id: int) -> list[RemoteRegion]:
+        """Return a session's regions, or none if this lane has no flow of it."""
+        return next((flow.regions.listed for flow in self._flows_of(session_id)), [])
+
+    def is_idle(self, flow_id: int, now: int) -> bool:
+        """Whether an open flow has had no command for ``IDLE_NS``; any thread may ask."""
+        if (flow := self._by_id.get(flow_id)) is None:
+            return False
+        record = self._connections[flow.index]
+        return bool(record.active_until < now - IDLE_NS and not record.in_flight)
 
     def report_to(self, callback: OnReport) -> None:
         """Pass each refused or sampled command to ``callback``, which must not block."""
@@ -352,15 +360,16 @@ class CapsuleServer:
         self._cq.close()
 
     def register(self, session_id: int, regions: Sequence[RemoteRegion]) -> None:
-        """Add regions as ``SessionRegions.add`` does, or raise ``SessionNotFoundError``."""
-        for flow in self._require_flows(session_id):
+        """Add regions as ``SessionRegions.add`` does, to the session's flows in this lane."""
+        for flow in self._flows_of(session_id):
             flow.regions.add(regions)
 
     def deregister(
-        self, session_id: int, rkeys: Sequence[int], on_ended: Callable[[], None]
+        self, session_id: int, rkeys: Sequence[int], on_ended: Callable[[], object]
     ) -> None:
         """Remove regions; call ``on_ended`` once no transfer uses them, possibly at once."""
-        users = self._require_flows(session_id)
+        if not (users := self._flows_of(session_id)):
+            on_ended()
 
         def note_ended(flow: Connection) -> None:
             users.remove(flow)
@@ -609,7 +618,6 @@ class CapsuleServer:
 
     def _fail(self, connection: Connection, reason: str) -> None:
         session_id = int(self._connections["session"][connection.index])
-        outcome = "ends" if len(self._flows_of(session_id)) == 1 else "loses a connection"
-        _log.warning("sessions/%d %s: %s", session_id, outcome, reason)
+        _log.warning("sessions/%d loses a connection: %s", session_id, reason)
         self.close(connection.session_id)
         self._on_failure(connection.session_id, reason)

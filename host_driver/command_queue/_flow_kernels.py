@@ -1,4 +1,4 @@
-"""Kernels that choose among a session's flows, its TCP connections; see docs/internals/flows.md.
+"""Kernels that choose among a session's flows; see docs/internals/flows.md.
 
 The last piece of a cut command leaves first. After a MATCH, the policy's order of a chain does not
 depend on which piece arrives first.
@@ -27,7 +27,14 @@ PIECE_BYTES = 1 << 20
 """A command of fewer bytes takes the first flow, and no command is cut into smaller pieces."""
 _HASH_BITS = 29
 
-flow_at = accessor(Flow)
+_flow_at = accessor(Flow)
+
+
+@kernel
+def flow_at(queue: Queue, row: int) -> Flow:
+    """Return a flow; the oldest has row 0."""
+    check(0 <= row < queue.flow_count)
+    return _flow_at(Address(words_at(queue.flows, queue.flow_count)[row]), 0)
 
 
 @kernel
@@ -54,23 +61,23 @@ def load_of(queue: Queue, qp: int) -> int:
 
 @kernel
 def least_loaded(queue: Queue) -> int:
-    """Return the queue pair of the first flow with the lowest load."""
-    best, lowest = int(queue.qp), load_of(queue, queue.qp)
+    """Return the queue pair of the further flow with the lowest load, or else of the first."""
+    best, lowest = int(queue.qp), -1
     for row in range(1, queue.flow_count):
-        qp = int(flow_at(queue.flows, row).qp)
+        qp = int(flow_at(queue, row).qp)
         load = load_of(queue, qp)
-        if load < lowest:
+        if lowest < 0 or load < lowest:
             best, lowest = qp, load
     return best
 
 
 @kernel
-def flow_of(queue: Queue, qp: int) -> Flow:
-    """Return the flow of a completion. Only TCP has several, and numbers them by their handles."""
-    for row in range(1, queue.flow_count):
-        if flow_at(queue.flows, row).qp == qp:
-            return flow_at(queue.flows, row)
-    return flow_at(queue.flows, 0)
+def row_of(queue: Queue, qp_num: int) -> int:
+    """Return the row of a completion's flow, or -1 if that has been closed."""
+    for row in range(queue.flow_count):
+        if flow_at(queue, row).qp_num == qp_num or not queue.may_spread:
+            return row
+    return -1
 
 
 @kernel
@@ -113,14 +120,22 @@ def rule_for(queue: Queue, job: Job) -> Address[SpreadRule]:
 
 
 @kernel
-def flows_for(queue: Queue, job: Job, nbytes: int) -> int:
-    """Return the number of flows that a large command may take, and ask for more if they help."""
+def pieces_for(queue: Queue, job: Job, nbytes: int) -> int:
+    """Return the number of a large command's pieces on further flows, or 0 if it takes the first.
+
+    Each flow gets about two of all pieces in flight. Some credits are left to lookups, and by
+    STOREs, which may wait for room, also to RETRIEVEs.
+    """
     rule = rule_at(rule_for(queue, job), 0)
-    if not rule.spreads or rule.open_bytes + nbytes < 2 * PIECE_BYTES:
-        return 1
+    open_bytes, flows = int(rule.open_bytes) + nbytes, int(queue.flow_count) - 1
+    if not (rule.spreads or queue.always_spreads) or open_bytes < 2 * PIECE_BYTES:
+        return 0
     queue.wants_flows = 1
     queue.needs_look |= queue.may_open_flows
-    return 1 if queue.flow_count == 1 or _needs_order(queue, job) else int(queue.flow_count)
+    if flows == 0 or _needs_order(queue, job):
+        return 0
+    spare = queue.free_count - queue.depth // (2 if job.opcode == Opcode.STORE.value else 4)
+    return max(min(flows, 2 * flows * nbytes // open_bytes, nbytes // PIECE_BYTES, spare), 1)
 
 
 @kernel

@@ -38,7 +38,7 @@ from kvlane.transport.verbs.enums import WcOpcode, WcStatus
 from kvlane.transport.verbs.records import RECV_WR, SEND_WR, SendWr, Wc
 
 _NONE, _COMPLETION = int(Failure.NONE), int(Failure.COMPLETION)
-_NIC, _POST = int(Failure.NIC), int(Failure.POST)
+_NIC, _POST, _NOT_IN_FLIGHT = int(Failure.NIC), int(Failure.POST), int(Failure.NOT_IN_FLIGHT)
 _DONE, _FAILED, _IDLE = int(Left.DONE), int(Left.FAILED), int(Left.IDLE)
 _ASKED, _CANNOT_SLEEP = int(Left.ASKED), int(Left.CANNOT_SLEEP)
 _POSTED = int(PostResult.POSTED)
@@ -150,6 +150,8 @@ def _take_response(queue: Queue, flow: Flow, buffer: int, length: int) -> int:
     data = flow.receive_memory + buffer * MAX_CAPSULE_BYTES
     queue.fault_buffer, queue.fault_qp = buffer, flow.qp
     failure = response_failure(queue, data, length)
+    if failure == _NONE and credit_at(queue.credits, credit_answered(data)).qp != flow.qp:
+        failure = _NOT_IN_FLIGHT  # its own flow's thread may still move its blocks
     if failure == _NONE:
         failure = absorb_response(queue, data)
     if failure != _NONE:
@@ -181,9 +183,12 @@ def _take_completions(queue_address: Address[Queue], calls: VerbCalls) -> int:
     received = 0
     for i in range(count):
         completion = _completion_at(queue.completions, i)
-        index = int(completion.wr_id)
+        index, row = int(completion.wr_id), flows.row_of(queue, int(completion.qp_num))
+        if row < 0:
+            continue
+        flow = flows.flow_at(queue, row)
         if completion.status != _SUCCESS and queue.flow_count > 1:
-            queue.needs_look = 1
+            queue.needs_look = flow.has_failed = 1
             continue
         if completion.status != _SUCCESS:
             queue.failure = _COMPLETION
@@ -194,7 +199,7 @@ def _take_completions(queue_address: Address[Queue], calls: VerbCalls) -> int:
             queue.failure = _NIC
             return count
         if received_here:
-            length, flow = int(completion.byte_len), flows.flow_of(queue, int(completion.qp_num))
+            length = int(completion.byte_len)
             failure = _take_response(queue, flow, index, length)
             if failure != _NONE:
                 queue.failure = failure
@@ -291,12 +296,11 @@ def _send_large(queue: Queue, calls: VerbCalls) -> int:
     """
     job, (start, stop) = job_at(queue.waiting_head, 0), _next_keys(queue)
     nbytes, count = flows.bytes_of(job, start, stop), 0
-    flow_count = flows.flows_for(queue, job, nbytes)
+    pieces = flows.pieces_for(queue, job, nbytes)
     note_sent(flows.rule_for(queue, job), monotonic_ns(queue.clock), nbytes)
-    pieces = min(flow_count, nbytes // flows.PIECE_BYTES, queue.free_count)
     while stop > start:
-        first = flows.start_of_last_piece(job, start, stop, pieces - count)
-        qp = flows.least_loaded(queue) if flow_count > 1 else queue.qp
+        first = flows.start_of_last_piece(job, start, stop, max(pieces - count, 1))
+        qp = flows.least_loaded(queue) if pieces else queue.qp
         credit = _write_next(queue, (first, stop), as_int(0))
         credit.qp, credit.room_bytes = qp, flows.bytes_of(job, first, stop)
         _post(queue, calls, qp, as_int(1))
@@ -356,9 +360,9 @@ def _send_waiting(queue_address: Address[Queue], calls: VerbCalls) -> int:
 
 
 @kernel
-def _calls_of(queue: Queue) -> VerbCalls:
-    """Read the device's verbs from the record; passing them from Python would be slow."""
-    words = words_at(queue.verbs, _CALL_WORDS)
+def calls_at(address: Address[int]) -> VerbCalls:
+    """Read a device's verbs from their words; passing them from Python would be slow."""
+    words = words_at(address, _CALL_WORDS)
     return VerbCalls(words[0], words[1], words[2], words[3], words[4], words[5], words[6], words[7])
 
 
@@ -367,13 +371,13 @@ def send_one(queue_address: Address[Queue]) -> None:
     """Send the next waiting command, for which a credit must be free."""
     queue = queue_at(queue_address, 0)
     _send_next(queue, as_int(0))
-    _post(queue, _calls_of(queue), queue.qp, as_int(1))
+    _post(queue, calls_at(queue.verbs), queue.qp, as_int(1))
 
 
 @kernel
 def pump(queue_address: Address[Queue]) -> int:
     """Take completions and send waiting commands; return the sum of both counts."""
-    return int(_pump(queue_address, _calls_of(queue_at(queue_address, 0))))
+    return int(_pump(queue_address, calls_at(queue_at(queue_address, 0).verbs)))
 
 
 @shared_kernel
@@ -397,7 +401,7 @@ def run_until(
     Without work the loop spins for ``spin_ns``. Then it sleeps, or returns unless ``may_sleep``.
     """
     queue = queue_at(queue_address, 0)
-    calls = _calls_of(queue)
+    calls = calls_at(queue.verbs)
     now = monotonic_ns(queue.clock)
     leave_at = now + limit_ns
     idle_since = now

@@ -11,8 +11,6 @@ from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import accessor
 from kvlane.kernels.native.records import Address
 
-FAST_BYTES_PER_MS = 1_400_000
-"""A flow that is faster than this has none of the usual limits, 5 and 10 Gbit/s."""
 SAMPLE_BYTES = 8 << 20
 _SAMPLE_BACKLOGS = 4
 """A sample has so many times the bytes in flight at its end, which have partly moved already."""
@@ -66,7 +64,7 @@ def _take_sample(rule: SpreadRule) -> None:
     rule.recent_bytes += rule.sample_bytes - rule.recent_bytes // _REMEMBERED_SAMPLES
     rule.recent_ns += rule.sample_ns - rule.recent_ns // _REMEMBERED_SAMPLES
     bytes_per_ms = _bytes_per_ms(rule.recent_bytes, rule.recent_ns)
-    if rule.samples < TRIAL_SAMPLES or (not rule.spreads and bytes_per_ms > FAST_BYTES_PER_MS):
+    if rule.samples < TRIAL_SAMPLES:
         return
     stay_samples = max(int(rule.stay_samples), FIRST_STAY_SAMPLES)
     if _is_other_way_better(rule, bytes_per_ms):

@@ -1,4 +1,4 @@
-"""A command queue's flows: the queue pairs that it opens, loses and replaces on TCP."""
+"""A command queue's flows: the queue pairs that it opens, loses and replaces."""
 
 from __future__ import annotations
 
@@ -18,30 +18,56 @@ from kvlane.errors import KvlaneError
 from kvlane.limits import MAX_FLOWS
 from kvlane.transport.verbs.protocols import Device, DiallingQueuePair, QpEndpoint, QueuePair
 from kvlane.transport.verbs.records import new_records
+from kvlane.transport.verbs.transports import TCP, UDP
 
 FIRST_PAUSE_S = 1.0
 LONGEST_PAUSE_S = 60.0
 """After a flow has failed, none is opened for a time that doubles between these two."""
 SILENT_MS = 15_000
 """A flow that has brought nothing for so long is lost, because an idle agent sends every 10 s."""
+_SILENCE_LOOK_S = 0.5
+LEAST_TCP_FLOWS = 4
+"""Clouds limit each connection, and so does a far link, however few threads there are."""
 _logger = logging.getLogger(__name__)
+
+
+class FlowPlan(NamedTuple):
+    """A session's further flows."""
+
+    flows: int
+    threaded: int
+    """The flows with numbers up to this have a thread. The queue's own moves the others."""
+    always_spreads: bool
+
+
+def plan_flows(transport: str, given_threads: int, threads: int, lanes: int) -> FlowPlan:
+    """``given_threads`` is the setting, and ``threads`` its value or default."""
+    if transport == TCP and not given_threads and threads < LEAST_TCP_FLOWS:
+        return FlowPlan(LEAST_TCP_FLOWS, threads - 1, False)
+    flows = threads if transport == TCP else min(threads, lanes)
+    return FlowPlan(flows if flows > 1 and transport != UDP else 0, flows, bool(given_threads))
 
 
 class FlowSource(NamedTuple):
     """The means to open a session's further flows."""
 
-    new_queue_pair: Callable[[], QueuePair]
+    new_queue_pair: Callable[[bool], QueuePair]
+    """``DataPath.new_queue_pair``."""
     replace: Callable[[int, QpEndpoint | None], QpEndpoint | None]
     """``ControlClient.replace_flow`` for the session."""
     address: str
     timeout_ms: int
 
 
-class Flow(NamedTuple):
+class Flow:
     """A queue pair, with the buffers for its responses."""
 
-    queue_pair: QueuePair
-    ring: CapsuleRing
+    def __init__(self, queue_pair: QueuePair, ring: CapsuleRing) -> None:
+        self.queue_pair, self.ring = queue_pair, ring
+        records = np.zeros(1, FLOW)
+        self.record, self.address = records[0], records.ctypes.data
+        self.record["qp"], self.record["receive_memory"] = queue_pair.handle, ring.addr
+        self.record["receives"] = ring.receives.ctypes.data
 
 
 class Flows:
@@ -58,11 +84,15 @@ class Flows:
         """The flows by their number, oldest first."""
         self._changing: set[int] = set()
         """The numbers that a thread opens or ends."""
+        self._ended: set[int] = set()
+        """The numbers that the agent has ended. This alone needs no lock."""
         self._source: FlowSource | None = None
+        self._plan = FlowPlan(0, 0, False)
         self._closed = threading.Event()
         self._pause_s, self._paused_until_s = FIRST_PAUSE_S, 0.0
-        self._has_asked = False
-        self._table = new_records(FLOW, MAX_FLOWS)
+        self._has_asked, self._silence_look_s = False, 0.0
+        self._dials = isinstance(first.queue_pair, DiallingQueuePair)
+        self._table = np.zeros(MAX_FLOWS, np.int64)
         queue.flows = self._table.ctypes.data
         self._rules = new_records(SPREAD_RULE, 2)
         queue.store_rule, queue.retrieve_rule = self._rules.ctypes.data, self._rules[1:].ctypes.data
@@ -75,14 +105,20 @@ class Flows:
 
     def ring_of(self, handle: int) -> CapsuleRing:
         """Return the receive buffers of a queue pair, or else those of the first."""
-        rings = {queue_pair.handle: ring for queue_pair, ring in list(self._open.values())}
+        rings = {flow.queue_pair.handle: flow.ring for flow in list(self._open.values())}
         return rings.get(handle, rings[self.first.handle])
 
-    def open_from(self, source: FlowSource) -> None:
+    def open_from(self, source: FlowSource, plan: FlowPlan) -> None:
         """Let the queue have further flows when they would help."""
         self._hashes = np.empty(2 * MOST_SPREAD_KEYS, np.int64)
         self._source, self._queue.hashes = source, self._hashes.ctypes.data
         self._queue.may_spread = self._queue.may_open_flows = 1
+        self._plan, self._queue.always_spreads = plan, plan.always_spreads
+        self._publish()
+
+    def note_ended(self, number: int) -> None:
+        """Have the next look give up a flow. Any thread may call."""
+        self._ended.add(number)
 
     def look(self, may_repeat: Callable[[int], bool]) -> bool:
         """Open the wanted flows, and give up the lost ones. Return False if the queue must fail.
@@ -93,9 +129,10 @@ class Flows:
             return True
         with self._device.hold():
             self._has_asked, self._queue["needs_look"] = True, 0
+            if is_due := (now_s := time.monotonic()) >= self._silence_look_s:
+                self._silence_look_s = now_s + _SILENCE_LOOK_S
             for number, flow in list(self._open.items()):
-                silent_ms = SILENT_MS if len(self._open) > 1 else 0
-                if cast("DiallingQueuePair", flow.queue_pair).is_lost(silent_ms):
+                if self._is_lost(number, flow, SILENT_MS if is_due and len(self._open) > 1 else 0):
                     if len(self._open) == 1:  # an idle queue learns the reason from its session
                         return not self._queue["in_flight"]
                     held = self._credits.job[self._credits.qp == flow.queue_pair.handle]
@@ -105,6 +142,11 @@ class Flows:
                     self._give_up(number, has_commands=bool(jobs))
             self._open_wanted()
         return True
+
+    def _is_lost(self, number: int, flow: Flow, silent_ms: int) -> bool:
+        if number in self._ended or flow.record["has_failed"]:
+            return True
+        return self._dials and cast("DiallingQueuePair", flow.queue_pair).is_lost(silent_ms)
 
     def close(self) -> None:
         """Close all queue pairs."""
@@ -118,8 +160,11 @@ class Flows:
                 flow.ring.close()
 
     def _publish(self) -> None:
-        for row, (queue_pair, ring) in enumerate(self._open.values()):
-            self._table[row] = queue_pair.handle, ring.addr, ring.receives.ctypes.data
+        for row, flow in enumerate(self._open.values()):
+            self._table[row] = flow.address
+            if self._plan.flows:
+                pair = flow.queue_pair
+                flow.record["qp_num"] = pair.handle if self._dials else pair.endpoint.qp_num
         self._queue.qp, self._queue.flow_count = self.first.handle, len(self._open)
 
     def _start(self, number: int, work: Callable[[], None]) -> None:
@@ -142,7 +187,7 @@ class Flows:
             self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S)
 
     def _open_wanted(self) -> None:
-        free = set(range(MAX_FLOWS)) - self._open.keys() - self._changing
+        free = set(range(self._plan.flows + 1)) - self._open.keys() - self._changing
         may_open = bool(free) and time.monotonic() >= self._paused_until_s
         if may_open and self._queue["wants_flows"]:
             may_open = False
@@ -162,13 +207,16 @@ class Flows:
                 ring = undo.enter_context(
                     closing(CapsuleRing(self._device, self._queue.receive_depth))
                 )
-                queue_pair = undo.enter_context(closing(source.new_queue_pair()))
+                has_thread = (number or self._plan.flows) <= self._plan.threaded
+                queue_pair = undo.enter_context(closing(source.new_queue_pair(has_thread)))
+                self._ended.discard(number)
                 if (remote := source.replace(number, queue_pair.endpoint)) is None:
                     return
                 undo.callback(self._end_at_agent, number)
                 queue_pair.connect(remote)
                 ring.post_recv(queue_pair, range(len(ring)))
-                cast("DiallingQueuePair", queue_pair).dial(source.address, source.timeout_ms)
+                if self._dials:
+                    cast("DiallingQueuePair", queue_pair).dial(source.address, source.timeout_ms)
             except (KvlaneError, OSError, MemoryError) as error:
                 _logger.debug("kvlane: no further connection to %s: %s", source.address, error)
                 return
@@ -184,25 +232,26 @@ class Flows:
         lost.queue_pair.close()
         lost.ring.close()
         self._pause()
-        handle = lost.queue_pair.handle
+        mark = NO_FLOW - 1 - number  # a new queue pair may get the same handle
+        self._credits.qp[self._credits.qp == lost.queue_pair.handle] = mark
         if has_commands:
             _logger.info("kvlane: a connection to the agent is lost; the others take its commands")
         else:
-            self._orphan(handle)
+            self._orphan(mark)
         # An idle flow has usually ended with its session, and the agent need not hear of that.
         delay_s = 0.0 if has_commands else FIRST_PAUSE_S
-        self._start(number, partial(self._retire, number, handle, delay_s))
+        self._start(number, partial(self._retire, number, mark, delay_s))
 
-    def _retire(self, number: int, handle: int, delay_s: float) -> None:
+    def _retire(self, number: int, mark: int, delay_s: float) -> None:
         while not self._closed.wait(delay_s):
             if self._end_at_agent(number):
-                self._orphan(handle)
+                self._orphan(mark)
                 return
             delay_s = FIRST_PAUSE_S
 
-    def _orphan(self, handle: int) -> None:
+    def _orphan(self, mark: int) -> None:
         with self._device.hold():
-            self._credits.qp[self._credits.qp == handle] = NO_FLOW
+            self._credits.qp[self._credits.qp == mark] = NO_FLOW
             self._queue.has_orphans = 1
 
     def _end_at_agent(self, number: int) -> bool:

@@ -305,6 +305,11 @@ class Poller:
             self._queue.fail(error)
         self._wake()
 
+    def give_up_flow(self, number: int) -> None:
+        """Send nothing more over a flow that the agent has ended."""
+        self._queue.flows.note_ended(number)
+        self._wake()
+
     def stop(self, error: KvlaneError) -> None:
         """End the thread; operations that have not ended end with ``error``."""
         self._stopping.set()

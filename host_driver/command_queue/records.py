@@ -13,7 +13,7 @@ import numpy as np
 
 from kvlane.kernels.native.records import Address, dtype_of
 from kvlane.limits import MAX_QUEUE_DEPTH
-from kvlane.transport.tcp.records import Range
+from kvlane.transport.tcp.records import QueuePair, Range
 from kvlane.transport.verbs.records import RecvWr, SendWr, Wc
 
 
@@ -88,7 +88,7 @@ class Credit:
     stop: int
     sent: int  # 1 once the SEND has completed
     capsule_bytes: int
-    qp: int  # or NO_FLOW
+    qp: int  # or NO_FLOW; a lower number while the agent ends its lost flow
     room_bytes: int  # of a large command's blocks, else 0
 
 
@@ -103,11 +103,31 @@ class Flow:
     """One of a queue's queue pairs."""
 
     qp: int
+    qp_num: int  # in its completions
+    has_failed: int
     receive_memory: Address[bytes]
     receives: Address[RecvWr]  # one for each buffer
 
 
 FLOW = dtype_of(Flow)
+
+
+class Relay:
+    """The state of a flow's thread. It has ``depth`` buffers for commands, then for responses."""
+
+    verbs: Address[int]  # words of its device's ``VerbCalls``
+    cq: int
+    inner: int  # the queue pair towards the command queue
+    outer: Address[QueuePair]  # and that towards the agent
+    depth: int
+    sends: Address[SendWr]  # a prepared one for each buffer
+    receives: Address[RecvWr]
+    completions: Address[Wc]
+    mappings: Address[Range]  # of its device's window
+    queue_mappings: Address[Range]
+
+
+RELAY = dtype_of(Relay)
 
 
 class SpreadRule:
@@ -154,9 +174,10 @@ class Queue:
     verbs: Address[int]  # words of the device's ``VerbCalls``
     window_key: int  # or 0 on a device without a window
     mappings: Address[Range]  # the window's
-    flows: Address[Flow]
+    flows: Address[int]  # the address of each, oldest first
     flow_count: int
     may_spread: int  # 1 if the agent offers further flows
+    always_spreads: int  # 1 if the rules are ignored
     may_open_flows: int  # 1 while ``Flows.look`` would open one
     wants_flows: int
     needs_look: int  # 1 ends run_until, for ``Flows.look``

@@ -9,6 +9,7 @@ from numba import typeof
 
 from host_driver.command_queue import _queue_kernels as kernels
 from host_driver.command_queue._command_kernels import describe_job
+from host_driver.command_queue._relay_kernels import run_relay
 from host_driver.command_queue._single_kernels import call_directly, deliver, prepare
 from host_driver.operations._chain_kernels import follow_chains, list_chains, write_spans
 from host_driver.regions._placement_kernels import (
@@ -33,6 +34,7 @@ def compile_queue_kernels() -> None:
         (call_directly, (0, 0, 0, np.zeros((1, 1), np.uint8), spans)),
         (prepare, (0, 0, 0, np.zeros((1, 1), np.uint8), spans, True)),
         (deliver, (0,)),
+        (run_relay, (0,)),
         (kernels.pump, (0,)),
         (kernels.run_until, (0, 0, 0, True, 0)),
         (address_of, (np.zeros((1, KEY_BYTES), np.uint8),)),

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from functools import partial
 
 from host_driver.command_queue.faults import AgentIdentity
 from host_driver.command_queue.queue import CommandQueue
 from host_driver.command_queue.rings import CapsuleRing
+from host_driver.command_queue.threaded_qp import ThreadedQp
 from host_driver.config import DriverConfig
 from host_driver.regions.staging import Staging
 from host_driver.regions.table import REMOTE_ACCESS, Region
@@ -16,6 +16,7 @@ from kvlane.control.choices import require_protection
 from kvlane.control.v1.control_pb2 import MemoryRegion
 from kvlane.kernels.jit.progress import Patience
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
+from kvlane.transport.tcp.backend import TcpDevice
 from kvlane.transport.tcp.window import Window, WindowDevice
 from kvlane.transport.verbs.backends import open_device, protection_of
 from kvlane.transport.verbs.enums import SendFlags, WrOpcode
@@ -23,6 +24,7 @@ from kvlane.transport.verbs.protocols import (
     DiallingQueuePair,
     QpEndpoint,
     QpOptions,
+    QueuePair,
     SparseDevice,
     register_payload,
 )
@@ -41,8 +43,9 @@ class DataPath:
             undo.callback(self.device.close)
             if config.wants_psp():
                 require_protection(protection_of(self.device), "data_path")
-            # Room for every entry of both queues, so that a flush cannot overflow it.
-            self._completion_queue = self.device.create_cq(2 * depth)
+            self.threads = config.usable_threads()
+            # Room for every entry of all flows' queues, so that a flush cannot overflow it.
+            self._completion_queue = self.device.create_cq(2 * depth * (self.threads + 1))
             undo.callback(self._completion_queue.close)
             if isinstance(self.device, SparseDevice):
                 memory = self.device.alloc(config.staging_bytes, is_sparse=True)
@@ -65,13 +68,12 @@ class DataPath:
             undo.callback(self._send_ring.close)
             self._receive_ring = CapsuleRing(self.device, depth)
             undo.callback(self._receive_ring.close)
-            options = QpOptions(
+            self._options = QpOptions(
                 max_send_wr=depth,
                 max_recv_wr=depth,
                 protected=config.wants_psp(),
                 sends_commands=True,
             )
-            self.new_queue_pair = partial(self.device.create_qp, self._completion_queue, options)
             self._queue_pair = self.new_queue_pair()
             self._undo = undo.pop_all()
         self._queue: CommandQueue | None = None
@@ -80,6 +82,12 @@ class DataPath:
     def endpoint(self) -> QpEndpoint:
         """The address of the queue pair, which the agent must know to connect."""
         return self._queue_pair.endpoint
+
+    def new_queue_pair(self, has_thread: bool = False) -> QueuePair:
+        """Make a flow's queue pair. Only over TCP does the host move bytes, and need a thread."""
+        if has_thread and isinstance(self.device, TcpDevice):
+            return ThreadedQp(self.device, self._completion_queue, self._options)
+        return self.device.create_qp(self._completion_queue, self._options)
 
     def connect(self, remote: QpEndpoint, address: str, timeout_ms: int) -> None:
         """Connect with the queue pair of the agent at ``host:port``, or raise ``VerbsError``."""

@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 
 from host_driver.command_queue.faults import AgentIdentity
-from host_driver.command_queue.flows import FlowSource
+from host_driver.command_queue.flows import FlowSource, plan_flows
 from host_driver.command_queue.key_order import CLUSTERS
 from host_driver.command_queue.poller import Poller
 from host_driver.command_queue.queue import CommandQueue
@@ -145,10 +145,11 @@ def _open_one(
         try:
             parse_pipeline(opened.pipeline)  # a step that this driver does not know may be lossy
             queue = _open_queue(path, opened, config, address if transport.name == TCP else "")
-            if transport.name == TCP and "flows" in offered.features:
+            plan = plan_flows(transport.name, config.threads, path.threads, opened.lanes)
+            if plan.flows and "flows" in offered.features:
                 ask = partial(control.replace_flow, opened.name)
                 source = FlowSource(path.new_queue_pair, ask, address, config.control_timeout_ms)
-                queue.flows.open_from(source)
+                queue.flows.open_from(source, plan)
             queue.order.join(CLUSTERS if "members" in offered.features else opened.boot_id)
             poller = Poller(path.device, queue, time.monotonic_ns, config.spin_us)
             session = Session(namespace, config, control, opened, path, poller, undo)

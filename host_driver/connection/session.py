@@ -54,6 +54,7 @@ from host_driver.operations.matching import (
 from host_driver.operations.oversized import OversizedTransfers
 from host_driver.operations.transfer import BlockAccess, RetrieveOperation, StoreOperation, Transfer
 from host_driver.operations.typed_buffers import quantised_type
+from host_driver.regions.block_threads import BlockThreads
 from host_driver.regions.registrations import Registrations
 from host_driver.results import RetrieveResult, StoreResult
 from host_driver.tracing import CallSpans
@@ -90,6 +91,7 @@ class Session:
         self.executor = ThreadPoolExecutor(_CONTROL_THREADS, "kvlane-control")
         """Threads for control calls, so that these block no event loop."""
         self._oversized_thread = ThreadPoolExecutor(1, "kvlane-oversized")
+        self._block_threads = BlockThreads(path.threads)
         why_ended = partial(_why_ended, weakref.ref(self))
         self.memory = Registrations(
             path.device,
@@ -134,6 +136,7 @@ class Session:
         self._why_closed = _CLOSED
         self._close_lock = threading.Lock()
         undo.callback(self.memory.close)
+        undo.callback(self._block_threads.close)
         undo.callback(self.jobs.fallback.close)
         undo.callback(self.executor.shutdown)
         undo.callback(self._oversized_thread.shutdown)
@@ -309,6 +312,9 @@ class Session:
             _logger.info("the session ended without the agent: %s", error)
 
     def _on_news(self, state: SessionState, reason: str) -> None:
+        if state is SessionState.FLOW_ENDED:
+            self.poller.give_up_flow(int(reason))
+            return
         if state is SessionState.DRAINING:
             self.draining = True
             _logger.info("the agent is draining: %s", reason)
@@ -345,7 +351,7 @@ class Session:
         located = self.memory.locate(blocks)
         transfer = kind(
             request,
-            BlockAccess(blocks, located.rkeys, staging),
+            BlockAccess(blocks, located.rkeys, staging, self._block_threads),
             # A checksum covers a whole block, so parts are not verified.
             checksums=self._config.verify_checksums and part_offset is None,
             persistent=persistent,

@@ -22,6 +22,8 @@ class SessionState(Enum):
     DRAINING = "draining"
     CLOSED = "closed"
     """The agent, or this client, has closed the session."""
+    FLOW_ENDED = "flow ended"
+    """The state stays as it is, and the reason is the flow's number."""
     LOST = "lost"
     """The stream broke: the agent died or cannot be reached; it closes the session itself."""
 
@@ -39,6 +41,7 @@ _STATES = {
     control_pb2.SESSION_STATE_VANISHING: SessionState.VANISHING,
     control_pb2.SESSION_STATE_DRAINING: SessionState.DRAINING,
     control_pb2.SESSION_STATE_CLOSED: SessionState.CLOSED,
+    control_pb2.SESSION_STATE_FLOW_ENDED: SessionState.FLOW_ENDED,
 }
 
 

@@ -11,7 +11,8 @@ from host_driver.command_queue.jobs import NO_MOVES, Job, JobKeys, Moves, full_s
 from host_driver.operations.base import Operation, TimedKeys
 from host_driver.operations.buffers import BlockList
 from host_driver.regions._placement_kernels import sum_room
-from host_driver.regions.block_kernels import copy_blocks, crc_blocks, mark_mismatches
+from host_driver.regions.block_kernels import mark_mismatches
+from host_driver.regions.block_threads import ONE_THREAD, BlockThreads
 from host_driver.regions.staging import ALIGNMENT_BYTES, Staging
 from host_driver.results import RetrieveResult, StoreResult
 from kvlane.capsule import KEY_RESULT, CommandFlags, KeyStatus, Opcode
@@ -32,6 +33,7 @@ class BlockAccess(NamedTuple):
     rkeys: NDArray[np.int64]
     """Each block's remote key, or -1 for a block that goes through staging or the window."""
     staging: Staging
+    threads: BlockThreads = ONE_THREAD
 
     @property
     def oversized(self) -> NDArray[np.bool_]:
@@ -94,7 +96,7 @@ class Transfer[T](Operation[T]):
         """Return a transfer of some keys under other remote keys; it shares these results."""
         part = type(self)(
             TimedKeys(self.keys[span], self.deadline_ns),
-            BlockAccess(self._blocks.part(span), rkeys, self._staging),
+            self.placement._replace(blocks=self._blocks.part(span), rkeys=rkeys),
             checksums=self._checksums,
             persistent=self._persistent,
             part_offset=self._part_offset,
@@ -228,7 +230,7 @@ class StoreOperation(Transfer[StoreResult]):
         if not self._checksums:
             return _NO_SUMS
         sums = np.zeros(len(addrs), np.uint32)
-        crc_blocks(addrs, lengths, sums)
+        self.placement.threads.crc(addrs, lengths, sums)
         return sums
 
     def _fill(
@@ -237,7 +239,7 @@ class StoreOperation(Transfer[StoreResult]):
         sources: NDArray[np.int64],
         lengths: NDArray[np.int64],
     ) -> None:
-        copy_blocks(staged, sources, lengths)
+        self.placement.threads.copy(staged, sources, lengths)
 
 
 class RetrieveOperation(Transfer[RetrieveResult]):
@@ -261,6 +263,6 @@ class RetrieveOperation(Transfer[RetrieveResult]):
         if staged_at is not None:
             copied = (results["status"] == KeyStatus.OK.value) & (self._rkeys[span] < 0)
             lengths = results["length"][copied].astype(np.int64)
-            copy_blocks(targets[copied], staged_at[copied], lengths)
+            self.placement.threads.copy(targets[copied], staged_at[copied], lengths)
         if self._checksums:
-            mark_mismatches(results, np.ascontiguousarray(targets))
+            mark_mismatches(results, np.ascontiguousarray(targets), self.placement.threads.crc)

@@ -168,8 +168,10 @@ MAX_UNIDENTIFIED_CONNECTIONS = 1024
 
 ROCE_V2_UDP_PORT = 4791
 
-MAX_FLOWS = 4
-"""The TCP connections of one session."""
+MAX_TRANSFER_THREADS, DEFAULT_TRANSFER_THREADS = 16, 8
+"""The threads at each end that move one session's large calls."""
+MAX_FLOWS = MAX_TRANSFER_THREADS + 1
+"""The queue pairs of one session. The first keeps the small commands."""
 MAX_DIALS = 1024
 MAX_HELD_DIALS = 32
 """The connections that a host tries, and holds at once, to find its agent behind a balancer."""

@@ -41,8 +41,7 @@ class ObjectFigures:
 class ObjectStore:
     """Thread-safe connections to one agent.
 
-    Lookups have their own connection, so they never wait for transfers. Transfers have several,
-    because only one lane of the agent serves each connection.
+    Lookups have their own connection, so they never wait for transfers.
     """
 
     def __init__(self, settings: AdapterSettings) -> None:

@@ -31,7 +31,7 @@ class AdapterSettings(EngineSettings):
     """The usage at which LMCache starts to delete; 0 leaves eviction to the agent."""
     lock_s: float = 60.0
     """The lifetime of an unreleased lock. A lock does not stop the agent's eviction."""
-    connections: int = 2
+    connections: int = 1
     """Connections that move objects in parallel."""
     tenant_by_salt: bool = False
     """Make each ``cache_salt`` a customer below the tenant, with a quota and keys of its own."""

@@ -31,7 +31,6 @@ FIGURES: Mapping[str, tuple[str, Goal]] = {
 
 _AGENT_BYTES = 1 << 30
 _AGENT_WORKERS = 2
-"""One worker for each of the adapter's block connections."""
 _MEMORY_FOLDER = "/dev/shm"
 
 Side = Callable[[], L2Rates]

@@ -13,14 +13,12 @@ import host_driver
 from host_driver import DriverConfig, KeyStatus
 from host_driver.command_queue.key_order import KeyOrder
 from kvlane.errors import DeadlineError
-from kvlane.limits import MAX_FLOWS
 from kvlane_tools.cluster.local import LocalAgent
 from tests.support.cluster.clusters import BLOCK_BYTES, cluster_of, files_in, keys_of, shared
 from tests.support.driver.driver_calls import frozen
 from tests.support.forks import fork_agent
 from tests.support.model.agent_model import Story
 from tests.support.networks.flow_relay import FlowRelay
-from tests.support.networks.forced_flows import force_spread
 from tests.support.networks.late_stores import stalled_store
 from tests.support.networks.slow_writer import SlowWriter
 from tests.support.waiting import until, wait_until
@@ -165,11 +163,10 @@ async def test_a_store_waits_for_a_delete_whose_caller_has_left(agents):
 @slow
 def test_a_delete_overtakes_no_piece_on_a_slow_flow(agents):
     keys, blocks = new_blocks(160)
-    with closing(FlowRelay(agents[0].control)) as relay, connect(relay.control) as dpu:
-        force_spread(dpu)
+    with closing(FlowRelay(agents[0].control)) as relay, connect(relay.control, threads=4) as dpu:
         read = partial(dpu.retrieve, keys[:4], np.empty((4, 1 << 20), np.uint8))
-        wait_until(lambda: len(relay.carriers(read)) == MAX_FLOWS)
-        for flow in relay.flows[1:]:
+        wait_until(lambda: len(relay.carriers(read)) == 4)
+        for flow in relay.flows[2:]:
             flow.holds_at = flow.nbytes + 1
         session = dpu._switch.session
         session.start(store := session.store(keys, blocks))

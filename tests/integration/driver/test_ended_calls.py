@@ -46,7 +46,7 @@ ROUNDS = int(os.environ.get("KVLANE_TEST_ROUNDS", "1"))
 AWAITED_CALLS = CALLS | CHAT_CALLS
 BLOCKING_CALLS = AWAITED_CALLS | BEGUN_CALLS
 RAISED = (Stop, KeyboardInterrupt)
-_AGENT = ("--capacity=64MiB", "--set=device.transports=[shm,tcp,udp]")
+_AGENT = ("--capacity=64MiB", "--set=device.transports=[shm,tcp,udp]", "--set=data.workers=2")
 
 slow = pytest.mark.slow
 each_transport = pytest.mark.parametrize("transport", ["shm", "tcp", "udp"])
@@ -309,6 +309,44 @@ async def test_each_awaited_call_is_ended(agent, witness, rng, transport, kind, 
             run_dry(dpu)
             trial.check()
             assert not (await dpu.exist(trial.true_keys)).any()
+
+
+@slow
+@pytest.mark.parametrize("transport", ["shm", "tcp"])
+@pytest.mark.parametrize("way", ["signal", "deadline"])
+def test_a_call_on_several_threads_is_ended(agent, witness, rng, transport, way, monkeypatch):
+    monkeypatch.setattr("tests.support.driver.ended_calls._SHAPES", [(8, ARENA_BYTES // 16)])
+    calls = {name: CALLS[name] for name in ("store", "retrieve")}
+
+    @contextmanager
+    def spreading():
+        config = DriverConfig(transports=transport, threads=2)
+        with host_driver.connect_sync(agent.control, config=config) as dpu:
+            queue, keys = dpu._switch.session.poller._queue._queue, random_keys(2, seed=12)
+            into = np.empty((2, 4 << 20), np.uint8)
+            wait_until(lambda: dpu.retrieve(keys, into).ok.any() or queue.flow_count == 3)
+            yield dpu
+
+    for _ in range(2 * ROUNDS):
+        if way == "signal":
+            with spreading() as dpu:
+                check_blocking(agent, witness, rng, dpu, interrupt_at_a_time, calls)
+            continue
+        for prepare in calls.values():
+            with spreading() as dpu:
+                call = prepare(trial := Trial(rng, dpu.alloc(ARENA_BYTES), witness))
+                dpu.retrieve(trial.keys[:1], trial.outputs[:1])  # the agent learns of the memory
+                shorten_operations(dpu, 200)
+                stop = signalled(agent.process.pid, signal.SIGSTOP, rng.uniform(0, 0.01))
+                try:
+                    with stop, suppress(DeadlineError):
+                        while True:
+                            call(dpu)
+                    trial.overwrite()
+                finally:
+                    agent.process.send_signal(signal.SIGCONT)
+                witness.exist(trial.true_keys)
+            trial.check()
 
 
 @slow

@@ -126,9 +126,13 @@ class Member:
             self.sessions[host] = self.connect(host, self.agent.control, transport)
         return self.sessions[host]
 
-    def connect(self, host: Host, target: str, transport: str) -> SyncDpu:
+    def connect(self, host: Host, target: str, transport: str, threads: int = 0) -> SyncDpu:
         config = DriverConfig(
-            pipeline=host.pipeline, staging_bytes=1 << 20, cache_layout=LAYOUT, transports=transport
+            pipeline=host.pipeline,
+            staging_bytes=1 << 20,
+            cache_layout=LAYOUT,
+            transports=transport,
+            threads=threads,
         )
         namespace = Namespace(name=host.namespace, kv_dtype="bfloat16" * (host is CODED))
         return host_driver.connect_sync(target, namespace=namespace, config=config)

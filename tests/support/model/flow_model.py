@@ -9,16 +9,15 @@ from functools import partial
 from unittest.mock import patch
 
 from host_driver.command_queue._flow_kernels import PIECE_BYTES
-from kvlane.limits import MAX_FLOWS
 from tests.support.model.flood_model import BLOCK_BYTES, WATCHED_BLOCKS, flood_block
 from tests.support.networks.flow_relay import FlowRelay
-from tests.support.networks.forced_flows import force_spread
 from tests.support.waiting import wait_until
 
 _STORED_BLOCKS = 5 * PIECE_BYTES // 2 // BLOCK_BYTES
 """A STORE of so many takes two flows."""
+_THREADS = 4
 _READ_BLOCKS = 16
-_ROOM_BYTES = MAX_FLOWS * PIECE_BYTES // _READ_BLOCKS
+_ROOM_BYTES = _THREADS * PIECE_BYTES // _READ_BLOCKS
 """A RETRIEVE is cut by the room of its buffers, so even small blocks take all flows."""
 
 
@@ -33,11 +32,10 @@ class FlowSteps:
         read = partial(self._read, member, host, numbers, _ROOM_BYTES)
         with (
             closing(FlowRelay(member.agent.control)) as relay,
-            member.connect(host, relay.control, "tcp") as dpu,
+            member.connect(host, relay.control, "tcp", threads=_THREADS) as dpu,
             patch.dict(member.sessions, {host: dpu}),
         ):
-            force_spread(dpu)
-            wait_until(lambda: len(relay.carriers(read)) == MAX_FLOWS)
+            wait_until(lambda: len(relay.carriers(read)) == _THREADS)
             self._store_over_a_cut(relay, member, host)
             cut = self._rng.choice(relay.carriers(read))
             cut.tells_agent, cut.cut_at = self._rng.random() < 0.5, cut.nbytes + 1
@@ -52,7 +50,7 @@ class FlowSteps:
             entry.held.discard(member.run)  # full files make room
         keys = [self._rng.randbytes(32) for _ in range(_STORED_BLOCKS)]
         dpu, blocks = member.dpu(host), [flood_block(host, key) for key in keys]
-        cut = relay.flows[0]
+        cut = relay.flows[1]
         cut.tells_agent = self._rng.random() < 0.5
         cut.cut_at = cut.nbytes + self._rng.randrange(PIECE_BYTES)
 

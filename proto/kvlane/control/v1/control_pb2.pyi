@@ -14,11 +14,13 @@ class SessionState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     SESSION_STATE_DRAINING: _ClassVar[SessionState]
     SESSION_STATE_CLOSED: _ClassVar[SessionState]
     SESSION_STATE_VANISHING: _ClassVar[SessionState]
+    SESSION_STATE_FLOW_ENDED: _ClassVar[SessionState]
 SESSION_STATE_UNSPECIFIED: SessionState
 SESSION_STATE_OPEN: SessionState
 SESSION_STATE_DRAINING: SessionState
 SESSION_STATE_CLOSED: SessionState
 SESSION_STATE_VANISHING: SessionState
+SESSION_STATE_FLOW_ENDED: SessionState
 
 class Version(_message.Message):
     __slots__ = ("major", "minor", "patch")
@@ -231,7 +233,7 @@ class CacheLayout(_message.Message):
     def __init__(self, model: _Optional[str] = ..., rotation: _Optional[str] = ..., numbers: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class OpenSessionResponse(_message.Message):
-    __slots__ = ("name", "session_id", "endpoint", "queue_depth", "pipeline", "boot_id", "probe_regions", "generation", "start_generation", "clears")
+    __slots__ = ("name", "session_id", "endpoint", "queue_depth", "pipeline", "boot_id", "probe_regions", "generation", "start_generation", "clears", "lanes")
     NAME_FIELD_NUMBER: _ClassVar[int]
     SESSION_ID_FIELD_NUMBER: _ClassVar[int]
     ENDPOINT_FIELD_NUMBER: _ClassVar[int]
@@ -242,6 +244,7 @@ class OpenSessionResponse(_message.Message):
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     START_GENERATION_FIELD_NUMBER: _ClassVar[int]
     CLEARS_FIELD_NUMBER: _ClassVar[int]
+    LANES_FIELD_NUMBER: _ClassVar[int]
     name: str
     session_id: int
     endpoint: QpEndpoint
@@ -252,7 +255,8 @@ class OpenSessionResponse(_message.Message):
     generation: int
     start_generation: int
     clears: ClearTimes
-    def __init__(self, name: _Optional[str] = ..., session_id: _Optional[int] = ..., endpoint: _Optional[_Union[QpEndpoint, _Mapping]] = ..., queue_depth: _Optional[int] = ..., pipeline: _Optional[str] = ..., boot_id: _Optional[bytes] = ..., probe_regions: _Optional[_Iterable[_Union[MemoryRegion, _Mapping]]] = ..., generation: _Optional[int] = ..., start_generation: _Optional[int] = ..., clears: _Optional[_Union[ClearTimes, _Mapping]] = ...) -> None: ...
+    lanes: int
+    def __init__(self, name: _Optional[str] = ..., session_id: _Optional[int] = ..., endpoint: _Optional[_Union[QpEndpoint, _Mapping]] = ..., queue_depth: _Optional[int] = ..., pipeline: _Optional[str] = ..., boot_id: _Optional[bytes] = ..., probe_regions: _Optional[_Iterable[_Union[MemoryRegion, _Mapping]]] = ..., generation: _Optional[int] = ..., start_generation: _Optional[int] = ..., clears: _Optional[_Union[ClearTimes, _Mapping]] = ..., lanes: _Optional[int] = ...) -> None: ...
 
 class ClearTimes(_message.Message):
     __slots__ = ("start_ms", "cleared_ms", "now_ms")

@@ -133,7 +133,7 @@ class AgentServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ReplaceFlow(self, request, context):
-        """ReplaceFlow ends one of a session's TCP connections, and may open another; feature "flows".
+        """ReplaceFlow ends one of a session's queue pairs, and may open another; feature "flows".
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 import secrets
 import weakref
-from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import numpy as np
 from numpy.typing import NDArray
@@ -80,13 +80,15 @@ class TcpDevice:
     moves_alone = False
     protection = "tls"
 
-    def __init__(self, options: TcpOptions) -> None:
+    def __init__(self, options: TcpOptions, regions: NDArray[Any] | None = None) -> None:
+        """``regions`` is for ``open_sibling``."""
         self._options = options
-        self._core = DeviceCore()
+        self._core = DeviceCore(regions)
+        self._siblings: list[TcpDevice] = []
         self.calls = self._core.calls
         self._buffers: dict[int, NDArray[np.uint8]] = {}
         self._qps: dict[bytes, TcpQp] = {}
-        self._window: Window | None = None
+        self.window: Window | None = None
         self._generation = secrets.randbelow(_KEY_GENERATIONS)
         _devices.add(self)
 
@@ -99,7 +101,7 @@ class TcpDevice:
         require_registrable(buffer, access)
         if access & AccessFlags.REMOTE_WRITE and not access & AccessFlags.LOCAL_WRITE:
             raise VerbsError("remote write access needs local write as well")
-        with self._core.lock:
+        with self._hold_all():
             row = self._core.free_row(self._core.regions["key"], "regions")
             self._generation = self._generation % _KEY_GENERATIONS + 1
             region = TcpRegion(self, buffer, self._generation * MAX_TCP_REGIONS + row)
@@ -110,17 +112,47 @@ class TcpDevice:
     def open_window(self, rows: int) -> Window:
         """Make the device's one window, with room for ``rows`` mappings."""
         with self._core.lock:
-            assert self._window is None
-            empty = self.register(np.empty(0, np.uint8), AccessFlags(0))
-            self._window = window = Window(empty, rows, self._qps)
-            record = self._core.record
-            record["mappings"], record["mapping_rows"] = window.mappings.ctypes.data, rows
-            record["window_key"] = window.rkey
+            assert self.window is None
+            return self._add_window(self.register(np.empty(0, np.uint8), AccessFlags(0)).rkey, rows)
+
+    def _add_window(self, key: int, rows: int) -> Window:
+        self.window = window = Window(key, rows, self._qps, self._siblings)
+        record = self._core.record
+        record["mappings"], record["mapping_rows"] = window.mappings.ctypes.data, rows
+        record["window_key"] = key
         return window
+
+    def open_sibling(self) -> TcpDevice:
+        """Open a device for another thread. It has this one's regions, and an empty window with the
+        same key. Its thread never waits for this device."""
+        with self._core.lock:
+            if self._core.record["is_closed"]:
+                raise VerbsError("the device is closed")
+            sibling = TcpDevice(self._options, self._core.regions)
+            if self.window is not None:
+                sibling._add_window(self.window.rkey, len(self.window.mappings))
+            self._siblings.append(sibling)
+        return sibling
+
+    def close_sibling(self, sibling: TcpDevice) -> None:
+        """Close such a device, and keep its counts."""
+        with self._core.lock:
+            if sibling in self._siblings:
+                sibling.close()
+                self._siblings.remove(sibling)
+                for name, count in sibling.counters().items():
+                    self._core.record[name] += count
+
+    @contextmanager
+    def _hold_all(self) -> Iterator[None]:
+        with self._core.lock, ExitStack() as held:
+            for sibling in self._siblings:
+                held.enter_context(sibling.hold())
+            yield
 
     def deregister(self, key: int) -> None:
         """Revoke a key, and then release its memory."""
-        with self._core.lock:
+        with self._hold_all():
             if key in self._buffers:
                 self._core.regions["key"][key % MAX_TCP_REGIONS] = 0
                 del self._buffers[key]
@@ -154,12 +186,15 @@ class TcpDevice:
             return self._core.take_fault()
 
     def counters(self) -> dict[str, int]:
-        """Return the counters."""
-        return {name: int(self._core.record[name]) for name in COUNTERS}
+        """Return the counters, with those of its siblings."""
+        records = [each._core.record for each in (self, *self._siblings)]
+        return {name: sum(int(record[name]) for record in records) for name in COUNTERS}
 
     def close(self) -> None:
         """Close all queues and regions, and wake sleeping threads."""
         with self._core.lock:
+            for sibling in list(self._siblings):
+                self.close_sibling(sibling)
             for qp in list(self._qps.values()):
                 qp.close()
             self._buffers.clear()
@@ -169,6 +204,7 @@ class TcpDevice:
     def leave_to_parent(self) -> None:
         """Close a forked child's copy, which would keep the connections open."""
         self._core.forget_threads()
+        self._siblings.clear()
         for qp in list(self._qps.values()):
             qp.leave_to_parent()
         self.close()

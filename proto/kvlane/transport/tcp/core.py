@@ -40,14 +40,15 @@ _VERBS = (kernels.PROGRESS, kernels.POLL_CQ, kernels.POST_SEND, kernels.POST_REC
 class DeviceCore:
     """All but ``run`` and ``wait`` needs ``lock``."""
 
-    def __init__(self) -> None:
+    def __init__(self, regions: NDArray[Any] | None = None) -> None:
+        """``regions`` is the table of another device, to share."""
         self._functions = {
             each: PROTOTYPE(each.address) for each in (*_VERBS, kernels.PREPARE_WAIT, kernels.WAIT)
         }
         records = new_records(DEVICE, 1)
         self.record = records[0]
         self.buffers = BufferPool(self.record)
-        self.regions = np.zeros(MAX_TCP_REGIONS, RANGE)
+        self.regions = np.zeros(MAX_TCP_REGIONS, RANGE) if regions is None else regions
         self.cqs = np.zeros(MAX_TCP_QUEUE_PAIRS, np.int64)
         self.qps = np.zeros(MAX_TCP_QUEUE_PAIRS, np.int64)
         self._arrays: dict[str, Any] = {

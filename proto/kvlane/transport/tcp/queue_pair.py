@@ -99,11 +99,11 @@ class TcpQp:
             psp=secrets.token_bytes(_KEY_HALF_BYTES) if options.protected else b"",
         )
         records = np.zeros(1, QUEUE_PAIR)
-        self.record = records[0]
+        self.record, self.address = records[0], int(records.ctypes.data)
         self._arrays = _queues(options)
         self._fill_record(cq, options)
         siblings[self.endpoint.gid] = self
-        core.set_qp(self.handle, int(records.ctypes.data))
+        core.set_qp(self.handle, self.address)
 
     def _fill_record(self, cq: int, options: QpOptions) -> None:
         record = self.record
@@ -184,8 +184,11 @@ class TcpQp:
 
     def is_lost(self, silent_ms: int) -> bool:
         """Whether the stream has ended, or has brought nothing for ``silent_ms`` (0 = any time)."""
-        if self.state is not QpState.RTS or self.record["phase"] == Phase.ENDED:
-            return True
+        has_ended = self.state is not QpState.RTS or self.record["phase"] == Phase.ENDED
+        return bool(has_ended or self.is_silent(silent_ms))
+
+    def is_silent(self, silent_ms: int) -> bool:
+        """Whether the stream has brought nothing for ``silent_ms``; never for 0."""
         if not silent_ms or self._stream is None:
             return False
         facts = self._stream.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA_RECV.size)

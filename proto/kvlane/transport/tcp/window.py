@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 import numpy as np
@@ -12,8 +12,8 @@ from kvlane.transport.tcp._region_kernels import ROW_BITS, WINDOW_START
 from kvlane.transport.tcp.records import RANGE
 
 if TYPE_CHECKING:
+    from kvlane.transport.tcp.backend import TcpDevice
     from kvlane.transport.tcp.queue_pair import TcpQp
-    from kvlane.transport.verbs.protocols import MemoryRegion
 
 MOST_ROWS = WINDOW_START >> ROW_BITS
 
@@ -26,12 +26,14 @@ class Window:
 
     addr = length = WINDOW_START
 
-    def __init__(self, empty: MemoryRegion, rows: int, qps: Mapping[bytes, TcpQp]) -> None:
-        """``empty`` is a region without access, which reserves the key."""
+    def __init__(
+        self, key: int, rows: int, qps: Mapping[bytes, TcpQp], siblings: Sequence[TcpDevice]
+    ) -> None:
+        """A region without access reserves ``key``. The ``siblings`` copy rows of this window."""
         assert 0 < rows <= MOST_ROWS
-        self.lkey = self.rkey = empty.rkey
+        self.lkey = self.rkey = key
         self.mappings = np.zeros(rows, RANGE)
-        self._qps = qps
+        self._qps, self._siblings = qps, siblings
 
     def close(self) -> None:
         """Do nothing: a window ends with its device."""
@@ -46,6 +48,12 @@ class Window:
         self.mappings["address"][rows] = addresses
         for qp in self._qps.values():
             qp.shift_payload(by_key)
+        # A sibling that copies a row meanwhile has one of the two addresses, and moves from that.
+        for sibling in self._siblings:
+            with sibling.hold():
+                assert sibling.window is not None
+                is_mapped = sibling.window.mappings["length"][rows] != 0
+                sibling.window.move(rows[is_mapped], addresses[is_mapped])
 
 
 @runtime_checkable

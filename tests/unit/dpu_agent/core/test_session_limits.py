@@ -18,7 +18,6 @@ from kvlane.capsule import CommandStatus, Opcode
 from kvlane.errors import CapacityError, ConfigError
 from kvlane.limits import (
     CREDIT_SLACK,
-    DEEP_FLOWS,
     DEEP_SESSIONS,
     DEFAULT_SESSIONS,
     MAX_KEYS_PER_CAPSULE,
@@ -41,27 +40,17 @@ def begin(flows, session_id, asked=64):
 
 
 def test_sessions_beyond_the_deep_ones_get_few_credits_until_one_of_those_ends():
-    flows = SessionFlows(None, None, None, SessionsConfig())
+    flows = SessionFlows(None, None, None, SessionsConfig(), None)
     assert begin(flows, 0, asked=2) == 2
     depths = [begin(flows, 1 + number) for number in range(DEEP_SESSIONS + 2)]
     assert depths == [64] * DEEP_SESSIONS + [SHALLOW_QUEUE_DEPTH] * 2
-    flows.end(1)
+    flows.forget(1)
     assert [begin(flows, 1000), begin(flows, 1001)] == [64, SHALLOW_QUEUE_DEPTH]
 
 
 def test_a_given_number_of_sessions_all_get_their_credits():
-    flows = SessionFlows(None, None, None, SessionsConfig(max_sessions=200))
+    flows = SessionFlows(None, None, None, SessionsConfig(max_sessions=200), None)
     assert {begin(flows, number) for number in range(200)} == {64}
-
-
-def test_further_flows_count_towards_the_deep_ones():
-    flows = SessionFlows(None, None, None, SessionsConfig())
-    begin(flows, 0)
-    while flows.may_add(0):
-        flows._ids[0][len(flows._ids[0])] = -1
-    assert len(flows._ids[0]) == DEEP_FLOWS
-    assert begin(flows, 1) == SHALLOW_QUEUE_DEPTH
-    assert flows.may_add(1)
 
 
 @pytest.mark.slow

@@ -8,12 +8,12 @@ import pytest
 
 from host_driver.command_queue import _spread_kernels as kernels
 from host_driver.command_queue.records import SPREAD_RULE
-from kvlane.limits import MAX_FLOWS
 from kvlane.transport.verbs.records import new_records
 
 MIB = 1 << 20
 CALL_BYTES = 16 * MIB
 TIMEOUT_NS = 200_000_000
+FLOWS = 4
 SEEDS = range(8)
 
 
@@ -29,7 +29,8 @@ class Link:
     """The factors by which the first spread calls take longer."""
 
 
-FAST = Link((3000, 2700), jitter=0.2)
+FEW_CORES = Link((3000, 2700))
+MANY_CORES = Link((3000, 20_000), jitter=0.2)
 FAR = Link((300, 650), jitter=0.1)
 CAPPED_FLOWS = Link((600, 2400), jitter=0.1)
 BOTTLENECK = Link((120, 120))
@@ -45,7 +46,7 @@ class Host:
         self._address = self._records.ctypes.data
         self._rng, self._depth = Random(seed), depth
         self._now_ns, self._sent, self._spread_calls = 0, deque(), 0
-        self.flow_count = MAX_FLOWS
+        self.flow_count = FLOWS
 
     def call(self, link, count):
         """Return for each call whether the rule has spread it."""
@@ -65,7 +66,7 @@ class Host:
         self._spread_calls = self._spread_calls + 1 if way else 0
         took_ns *= dict(enumerate(link.slow_start, 1)).get(self._spread_calls, 1)
         self._now_ns += int(took_ns) + TIMEOUT_NS * (self._rng.random() < link.timeouts[way])
-        pieces = MAX_FLOWS if way else 1
+        pieces = FLOWS if way else 1
         for _ in range(pieces):
             nbytes = CALL_BYTES // pieces
             kernels.note_answered(self._address, self._now_ns, nbytes, nbytes, self.flow_count)
@@ -76,12 +77,12 @@ def share(ways):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_fast_flow_stays_alone(seed):
-    assert not any(Host(seed).call(FAST, 300))
+def test_threads_without_processors_are_seldom_tried(seed):
+    assert share(Host(seed).call(FEW_CORES, 300)) < 0.04
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("link", [FAR, CAPPED_FLOWS])
+@pytest.mark.parametrize("link", [FAR, CAPPED_FLOWS, MANY_CORES])
 def test_flows_that_raise_the_rate_are_kept_from_the_fourth_call_on(link, seed):
     ways = Host(seed).call(link, 300)
     assert all(ways[3:30])
@@ -120,10 +121,10 @@ def test_a_session_that_is_never_idle_finds_the_faster_way(link, way, depth):
 @pytest.mark.parametrize(
     ("before", "after", "way", "within_calls"),
     [
-        (FAST, FAR, 1, 12),
-        (FAST, BOTTLENECK, 0, 12),
+        (FEW_CORES, FAR, 1, 12),
+        (FEW_CORES, BOTTLENECK, 0, 12),
         (FAR, BOTTLENECK, 0, 20),
-        (FAR, FAST, 0, kernels.LONGEST_STAY_SAMPLES),
+        (FAR, FEW_CORES, 0, kernels.LONGEST_STAY_SAMPLES),
         (BOTTLENECK, FAR, 1, kernels.LONGEST_STAY_SAMPLES),
     ],
 )
@@ -138,5 +139,5 @@ def test_a_trial_waits_for_the_further_flows():
     host = Host(seed=0)
     host.flow_count = 1
     assert all(host.call(FAR, 50)[kernels.TRIAL_SAMPLES :])
-    host.flow_count = MAX_FLOWS
+    host.flow_count = FLOWS
     assert all(host.call(FAR, 20))

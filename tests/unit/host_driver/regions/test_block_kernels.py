@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import zlib
+from contextlib import closing
 
 import numpy as np
 import pytest
 
+from host_driver.regions import block_threads
 from host_driver.regions.block_kernels import copy_blocks, crc_blocks, warm_up
 
 LENGTHS = np.array([1, 64, 1000, 7, 0, 4096], np.int64)
@@ -46,3 +48,18 @@ def test_checksums_are_those_of_zlib(source: np.ndarray) -> None:
 
 def test_warming_up_needs_no_memory() -> None:
     warm_up()
+
+
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_threads_copy_and_sum_as_one_does(is_closed: bool, source: np.ndarray, monkeypatch) -> None:
+    monkeypatch.setattr(block_threads, "SHARE_BYTES", 1)
+    sources, expected = addresses(source, 3), np.zeros(len(LENGTHS), np.uint32)
+    crc_blocks(sources, LENGTHS, expected)
+    with closing(block_threads.BlockThreads(4)) as threads:
+        if is_closed:
+            threads.close()
+        for _ in range(50):
+            target, sums = np.zeros_like(source), np.zeros_like(expected)
+            threads.copy(addresses(target, 11), sources, LENGTHS)
+            threads.crc(addresses(target, 11), LENGTHS, sums)
+            assert np.array_equal(sums, expected)
