@@ -27,6 +27,7 @@ _WRITE = np.dtype({"names": ["first"], "formats": ["S48"], "itemsize": ENTRY.ite
 """Key, length, checksum and write."""
 _BLOCK_BYTES = 40
 """Key, length and checksum."""
+_BLOCK = np.dtype({"names": ["first"], "formats": [f"S{_BLOCK_BYTES}"], "itemsize": ENTRY.itemsize})
 _DIGEST_BYTES = ENTRY["digest"].itemsize
 PLACE = ["stored_length", "stored_checksum", "pack", "pack_bytes", "offset", "digest"]
 """The fields that describe a block's bytes in a pack."""
@@ -113,9 +114,16 @@ class KnownBlocks:
         """Give the entries whose write is known their places, and return their mask."""
         return self._place(entries, _writes)
 
-    def place_by_digest(self, entries: Entries) -> Mask:
-        """Do the same for the entries whose bytes are known."""
-        return self._place(entries, _digests)
+    def place_by_digest(self, entries: Entries, pack: Bytes) -> Mask:
+        """Do the same for the entries whose bytes, at their offsets in ``pack``, are known.
+
+        It hashes only those whose key, length and checksum are known, which a digest includes.
+        """
+        is_known = self._place(entries.copy(), _blocks)
+        add_digests(alike := entries[rows := np.flatnonzero(is_known)], pack)
+        is_known[rows] = self._place(alike, _digests)
+        entries[rows] = alike
+        return is_known
 
     def _place(self, entries: Entries, names_of: _Names) -> Mask:
         is_known = np.zeros(len(entries), np.bool_)
@@ -148,6 +156,10 @@ def _loaded(loaders: list[LoadEntries], number: int) -> _Part:
 
 def _writes(entries: Entries) -> Any:
     return entries.view(_WRITE)["first"]
+
+
+def _blocks(entries: Entries) -> Any:
+    return entries.view(_BLOCK)["first"]
 
 
 def _digests(entries: Entries) -> Any:

@@ -157,8 +157,7 @@ class Packer:
                 rows, left = left[: len(rooms)], left[len(rooms) :]
                 entries["offset"][rows] = end + np.cumsum(rooms) - rooms
                 some = entries[rows := rows[fill(entries[rows], memory)]]
-                add_digests(some, memory)
-                is_new = ~self._known.place_by_digest(some)
+                is_new = ~self._known.place_by_digest(some, memory)
                 end = _close_gaps(new := some[is_new], memory, end)
                 some[is_new] = new
                 entries[rows], is_placed[rows] = some, True
@@ -179,7 +178,9 @@ class Packer:
                 self._repository.target.delete(PARTS, part.sha256.hex())
 
     def _put(self, pack: Bytes, entries: Entries, rows: NDArray[np.intp]) -> None:
-        """Send a pack, and name it in the entries of its blocks."""
+        """Send a pack, and give the entries of its blocks its name and their digests."""
+        add_digests(packed := entries[rows], pack)
+        entries["digest"][rows] = packed["digest"]
         digest, target = sha256(pack.data).digest(), self._repository.target
         name = digest.hex()
         if not self._sound.has(name, len(pack)):  # else an interrupted backup has sent it

@@ -1,6 +1,8 @@
 """The blocks that a packer reads, and those that it sends."""
 
+import threading
 from contextlib import closing
+from hashlib import sha256
 
 import numpy as np
 import pytest
@@ -24,7 +26,13 @@ def test_only_new_writes_are_read_and_only_new_bytes_are_sent(
     entries["key"] = [bytes([number]) * 32 for number in range(60)]
     entries["length"] = entries["stored_length"] = random.choice([9, 4096, 9000, 40000], 60)
     values = [random.bytes(length) for length in entries["length"]]
-    read = []
+    read, hashing = [], []
+
+    def noted_sha256(start):
+        hashing.append(threading.get_ident())
+        return sha256(start)
+
+    monkeypatch.setattr(known_blocks, "sha256", noted_sha256)
 
     def fill(some, memory):
         numbers = [key[0] for key in some["key"].tolist()]
@@ -37,6 +45,8 @@ def test_only_new_writes_are_read_and_only_new_bytes_are_sent(
         packer = packs.Packer(Repository(FolderTarget(str(tmp_path))), workers, lambda *_: None)
         for some in np.split(entries.copy(), 12):
             packer.send(some, fill)
+        assert len(hashing) == 59
+        assert threading.get_ident() not in hashing  # the workers hash blocks that are surely new
         read.clear()
         packer.sent_bytes = 0
         written = sorted({*random.choice(60, 40).tolist(), 7})
