@@ -16,6 +16,7 @@ from kvlane.control.v1.durability_pb2 import ListedBackup, TaskOutcome
 from kvlane.errors import ConfigError
 
 SCRUB_BYTES_PER_S = 256 << 20
+"""The usual rate of a scrub, for each SSD directory."""
 _TIMEOUT_MS = 300_000
 
 
@@ -64,9 +65,11 @@ class AdminClient:
         return nodes.outcome
 
     def scrub(
-        self, *, bytes_per_s: int = SCRUB_BYTES_PER_S, on_progress: OnProgress | None = None
+        self, *, bytes_per_s: int | None = None, on_progress: OnProgress | None = None
     ) -> TaskOutcome:
-        """Check all data and parity, and repair them."""
+        """Check all data and parity, and repair them. The usual rate grows with the directories."""
+        if bytes_per_s is None:
+            bytes_per_s = SCRUB_BYTES_PER_S * len(self.storage().directories)
         return self._run("scrub", on_progress, bytes_per_s=bytes_per_s)
 
     def rebuild(

@@ -62,7 +62,9 @@ def _rows(found: GetStorageResponse, lost: int) -> list[tuple[str, str]]:
 
 @storage.command()
 @tasks.rate_option(
-    str(format_bytes(SCRUB_BYTES_PER_S)), "Data to check in a second; 0 means no limit."
+    None,
+    f"Data to check in a second, by default {format_bytes(SCRUB_BYTES_PER_S)} for each directory; "
+    "0 means no limit.",
 )
 @reaches_agent
 @options.as_json

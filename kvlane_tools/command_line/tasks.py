@@ -24,10 +24,12 @@ from kvlane_tools.report.terminal import cell, terminal_text
 _LINE_EVERY_S = 5
 
 
-def rate_option(default: str, help_text: str) -> Callable[[Command], Command]:
+def rate_option(default: str | None, help_text: str) -> Callable[[Command], Command]:
     """Add ``--rate``, which passes ``bytes_per_s``."""
 
-    def parse(_context: click.Context, _option: click.Parameter, text: str) -> int:
+    def parse(_context: click.Context, _option: click.Parameter, text: str | None) -> int | None:
+        if text is None:
+            return None
         try:
             return 0 if text == "0" else min(parse_bytes(text), 1 << 62)
         except ConfigError as error:

@@ -185,6 +185,23 @@ class StripedFile:
 
     # Repairs
 
+    def read_with_parity(self, buffer: memoryview, offset: int) -> bool:
+        """Read whole stripes, and return whether all their pages are readable and agree."""
+        code = self._code
+        for first, count, pieces in self._cut([buffer], offset):
+            with self._admission.shared(), self._stripes.staged(count) as stage:
+                present = self._readable()
+                if len(present) < code.width or self._get(stage, first, present):
+                    return False
+                parity = stage[code.data :].view(np.uint64)
+                stored = parity.copy()
+                code.encode(stage)
+                if not np.array_equal(parity, stored):
+                    return False
+                for staged, own in _pairs(stage[: code.data], pieces):
+                    own[...] = staged
+        return True
+
     def repair(self, offset: int, nbytes: int, vouch: Vouch) -> bytes | None:
         """Return the bytes that ``vouch`` accepts, and mend the data pages that have them."""
         data, page = self._code.data, (offset - FIRST_BATCH) // PAGE_BYTES

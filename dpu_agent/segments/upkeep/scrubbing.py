@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections import Counter
+import threading
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -21,6 +23,7 @@ from dpu_agent.segments.start.page_reader import PageReader, scanned
 from dpu_agent.segments.start.recovery import Contents
 from dpu_agent.segments.state import LogState
 from dpu_agent.segments.summaries import mend_summary, whole_rows_of
+from dpu_agent.segments.upkeep.batch_checker import BatchChecker
 
 TellDamaged = Callable[[list[bytes]], None]
 """Is told the keys of live records that parity cannot repair, and may append them anew."""
@@ -53,7 +56,7 @@ class ScrubProgress:
     """The work of a scrub, with which a later one goes on."""
 
     after: int = 0
-    """The incarnation of the last segment that is done."""
+    """The incarnation up to which all segments are done."""
     counts: Counter[str] = field(default_factory=Counter)
     on_segment: Callable[[], None] = lambda: None
 
@@ -61,62 +64,105 @@ class ScrubProgress:
 def scrub(
     log: LogState, advance: Advance, tell: TellDamaged, progress: ScrubProgress
 ) -> Counter[str]:
-    """Check the synced part of each segment, and count bytes and lasting damage. This blocks."""
-    counts = progress.counts
-    counts.update(damaged_blocks=0, damaged_pages=0, repaired_pages=0, renewed_blocks=0)
-    counts["checked_bytes"] = 0
-    ends = {each: each.commit.synced_through for each in SegmentCursor(log).unvisited()}
-    ends = {each: end for each, end in ends.items() if each.incarnation > progress.after}
-    with log.lock:
-        condemned = set(log.table.condemned.values())
-    total = sum(end - FIRST_BATCH for end in ends.values())
-    emptied = []
+    """Check the synced part of each segment, and count bytes and lasting damage. This blocks.
 
-    def count(name: str, number: int) -> None:
-        counts[name] += number
-        advance(counts["checked_bytes"], total)
+    Each directory has a thread. They call ``advance`` one at a time, and likewise ``tell``.
+    """
+    progress.counts.update(damaged_blocks=0, damaged_pages=0, repaired_pages=0, renewed_blocks=0)
+    progress.counts["checked_bytes"] = 0
+    _Scrub(log, advance, tell, progress).run()
+    return progress.counts.copy()
 
-    for segment, end in ends.items():
+
+class _Scrub:
+    """One run. The first error of a thread ends all."""
+
+    def __init__(
+        self, log: LogState, advance: Advance, tell: TellDamaged, progress: ScrubProgress
+    ) -> None:
+        self._log, self._advance, self._tell, self._progress = log, advance, tell, progress
+        self._left = defaultdict[int, deque[tuple[Segment, int]]](deque)
+        """The segments of each directory with their synced ends, the oldest first."""
+        self._total_bytes = 0
+        for segment in SegmentCursor(log).unvisited():
+            if segment.incarnation > progress.after:
+                self._left[segment.directory].append(
+                    (segment, end := segment.commit.synced_through)
+                )
+                self._total_bytes += end - FIRST_BATCH
+        with log.lock:
+            self._condemned = set(log.table.condemned.values())
+        self._emptied: list[int] = []
+        self._failure: BaseException | None = None
+        self._counting = threading.Lock()
+        self._mending = threading.Lock()
+        """Mending takes three times a batch's memory, so one thread does it at a time."""
+
+    def run(self) -> None:
+        with ThreadPoolExecutor(len(self._log.directories), "kvlane-scrub") as threads:
+            for left in self._left.values():
+                threads.submit(self._scrub_directory, left)
+        if self._failure is not None:
+            raise self._failure
+        if self._log.witness is not None:
+            for incarnation in self._emptied:
+                self._log.witness.note_emptied(incarnation)
+
+    def _scrub_directory(self, left: deque[tuple[Segment, int]]) -> None:
+        checker = BatchChecker(self._log.config.stripe_bytes)
+        try:
+            while left:
+                self._visit(checker, *left[0])
+                with self._counting:
+                    done, _ = left.popleft()
+                    ends = (each[0][0].incarnation - 1 for each in self._left.values() if each)
+                    self._progress.after = min(ends, default=done.incarnation)
+                    self._progress.on_segment()
+        except BaseException as error:
+            self._failure = self._failure or error
+
+    def _count(self, name: str, number: int) -> None:
+        with self._counting:
+            (counts := self._progress.counts)[name] += number
+            if self._failure is not None:
+                raise self._failure
+            self._advance(counts["checked_bytes"], self._total_bytes)
+
+    def _visit(self, checker: BatchChecker, segment: Segment, end: int) -> None:
+        log = self._log
         with log.lock:
             # Compaction may be freeing a segment with nothing in it, whatever its holders.
             is_needed = segment.live_bytes or log.table.needed_entries(segment)
             if segment.incarnation not in log.table.in_use or not is_needed:
-                total -= end - FIRST_BATCH
-                if segment in condemned:
-                    emptied.append(segment.incarnation)
-                continue
+                self._total_bytes -= end - FIRST_BATCH
+                if segment in self._condemned:
+                    self._emptied.append(segment.incarnation)
+                return
             segment.holders += 1
         try:
-            _scrub_segment(log, segment, end, count, tell)
+            self._scrub_segment(checker, segment, end)
         finally:
             with log.lock:
                 segment.holders -= 1
-        progress.after = segment.incarnation
-        progress.on_segment()
-    if log.witness is not None:
-        for incarnation in emptied:
-            log.witness.note_emptied(incarnation)
-    return counts.copy()
 
-
-def _scrub_segment(
-    log: LogState, segment: Segment, end: int, count: Callable[[str, int], None], tell: TellDamaged
-) -> None:
-    size = log.config.segment_bytes
-    sealed = Superblock(SegmentState.SEALED, size, log.log_id, segment.incarnation, 0, end)
-    contents = scanned(PageReader(segment.file), segment.file, sealed)
-    count("damaged_pages", contents.damaged)
-    for batch in contents.batches:
-        _renew(log, segment, mend_batch(segment.file, batch), count, tell)
-        count("checked_bytes", batch.nbytes)
-    if contents.damaged:
-        # Memory or the summary still has the entries of a damaged header.
-        _renew(log, segment, _outside_of(log, segment, contents), count, tell)
-    has_bad_summary = not mend_summary(log.config, segment)
-    count("repaired_pages", has_bad_summary)  # nothing is lost, and compaction replaces it
-    if contents.damaged or has_bad_summary:
-        with log.lock:
-            log.table.condemned[segment.incarnation] = segment  # compaction moves the rest
+    def _scrub_segment(self, checker: BatchChecker, segment: Segment, end: int) -> None:
+        log, count, size = self._log, self._count, self._log.config.segment_bytes
+        sealed = Superblock(SegmentState.SEALED, size, log.log_id, segment.incarnation, 0, end)
+        contents = scanned(PageReader(segment.file), segment.file, sealed)
+        count("damaged_pages", contents.damaged)
+        for batch in contents.batches:
+            if not checker.is_sound(segment.file, batch):
+                with self._mending:
+                    _renew(log, segment, mend_batch(segment.file, batch), count, self._tell)
+            count("checked_bytes", batch.nbytes)
+        if contents.damaged:
+            with self._mending:  # memory or the summary still has the entries of a damaged header
+                _renew(log, segment, _outside_of(log, segment, contents), count, self._tell)
+        has_bad_summary = not mend_summary(log.config, segment)
+        count("repaired_pages", has_bad_summary)  # nothing is lost, and compaction replaces it
+        if contents.damaged or has_bad_summary:
+            with log.lock:
+                log.table.condemned[segment.incarnation] = segment  # compaction moves the rest
 
 
 def _outside_of(log: LogState, segment: Segment, contents: Contents) -> list[int]:
@@ -149,5 +195,5 @@ def _renew(
         with log.lock:
             newest = log.table.locations_of(keys, Life.LIVE)
             renewed = len({*newest} - {NOWHERE, *places.values()})
+        count("damaged_blocks", len(live) - renewed)  # first, because a stop ends the counting
         count("renewed_blocks", renewed)
-        count("damaged_blocks", len(live) - renewed)

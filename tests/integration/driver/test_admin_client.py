@@ -7,12 +7,13 @@ import pytest
 
 from host_driver import AdminClient, ConversationClient
 from host_driver.cluster import ClusterClient
+from kvlane.control.v1.durability_pb2 import GetStorageResponse
 from kvlane.errors import AgentUnreachableError, ConfigError, VersionMismatchError
 from tests.support.backup import backups
 
 CALLS = {
     "storage": (lambda target: AdminClient(target).storage(), VersionMismatchError, "too old"),
-    "task": (lambda target: AdminClient(target).scrub(), VersionMismatchError, "too old"),
+    "task": (lambda target: AdminClient(target).rebuild(), VersionMismatchError, "too old"),
     "cluster": (lambda target: ClusterClient(target).view(), ConfigError, "in no cluster"),
     "conversations": (
         lambda target: ConversationClient(target).find(),
@@ -76,3 +77,11 @@ def test_an_agent_without_the_service_says_what_it_lacks(name):
                 call(f"127.0.0.1:{port}")
         finally:
             server.stop(0).wait()
+
+
+@pytest.mark.parametrize(("given", "rate"), [(None, 3 * 256 << 20), (0, 0), (5, 5)])
+def test_the_usual_rate_of_a_scrub_grows_with_the_directories(monkeypatch, given, rate):
+    admin, storage = AdminClient("127.0.0.1:1"), GetStorageResponse(directories=[{}] * 3)
+    monkeypatch.setattr(admin, "storage", lambda: storage)
+    monkeypatch.setattr(admin, "_run", lambda *_, bytes_per_s: bytes_per_s)
+    assert admin.scrub(bytes_per_s=given) == rate
