@@ -84,6 +84,8 @@ IDLE_NS = 1_000_000_000
 """A session gives up the memory of its buffers after so long without a command."""
 _RELEASE_EVERY_NS, _RELEASES = 50_000_000, 8
 """The pause between releases, and the sessions in each. The lane serves nobody meanwhile."""
+_QUIET_TURNS = 10
+"""An idle lane's turns are so much longer, since one session's flows start many lanes."""
 _log = logging.getLogger(__name__)
 
 
@@ -125,7 +127,7 @@ class CapsuleServer:
         self._lower = lower
         self.has_sparse_buffers = False
         """Whether new sessions may give memory up when idle. The device must pin no pages."""
-        self._release_at = 0
+        self._release_at, self._has_further_flows = 0, False
         self._defer: Callable[[DeferredCommand], None] | None = None
         self._purge: Callable[[AwaitedBlocks], None] | None = None
         self._offloader: Offloader | None = None
@@ -297,7 +299,7 @@ class CapsuleServer:
         """Make a connection that ``open`` has just made a further flow of a session."""
         flow = self._by_id[flow_id]
         self._connections["session"][flow.index] = session_id
-        self._connections["active_until"][flow.index] = now
+        self._connections["active_until"][flow.index], self._has_further_flows = now, True
         # A trace names a command by its session and number.
         self._connections["begun"][flow.index] = (flow_id & 0xFFFF) << 40
 
@@ -390,10 +392,20 @@ class CapsuleServer:
     def run(self, spin_ns: int, limit_ns: int, wake_fd: int) -> None:
         """Serve for up to ``limit_ns``, or until interrupted or another thread wants the device. An
         idle loop spins for ``spin_ns`` and then sleeps; ``wake_fd`` wakes it."""
+        if self._has_further_flows and self._is_quiet():
+            limit_ns *= _QUIET_TURNS
         with self._device.hold():
             result = run(self._serving, spin_ns, limit_ns, wake_fd)
             self._release_idle(self._record["left_at"])
         self._look_after(result)
+
+    def _is_quiet(self) -> bool:
+        """Whether all sessions are idle, and neither buffers nor marks await the end of a turn."""
+        used_at, now = self._used["active_until"], self._record["left_at"]
+        if self._take_marks is not None or used_at.max() >= now - IDLE_NS:
+            return False
+        is_held = (self._used["released_at"] < used_at) & (self._used["in_use"] != 0)
+        return not (self.has_sparse_buffers and is_held.any())
 
     def _release_idle(self, now: int) -> None:
         """Release the buffers of some idle sessions, right after a poll of the device."""

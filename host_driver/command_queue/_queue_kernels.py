@@ -297,6 +297,7 @@ def _send_large(queue: Queue, calls: VerbCalls) -> int:
     job, (start, stop) = job_at(queue.waiting_head, 0), _next_keys(queue)
     nbytes, count = flows.bytes_of(job, start, stop), 0
     pieces = flows.pieces_for(queue, job, nbytes)
+    queue.has_spread = pieces != 0
     note_sent(flows.rule_for(queue, job), monotonic_ns(queue.clock), nbytes)
     while stop > start:
         first = flows.start_of_last_piece(job, start, stop, max(pieces - count, 1))

@@ -80,6 +80,7 @@ def run_relay(address: Address[Relay]) -> bool:
             # A failed queue pair may still have responses.
             is_sound &= _pass_on(relay, calls, completion_at(relay.completions, index))
         if not is_sound or qp_at(relay.outer, 0).phase == Phase.ENDED.value:
+            verbs.progress(calls, as_int(0))  # sends a NAK
             return False
         if worked + count == 0:
             verbs.sleep(calls, as_int(_SLEEP_NS), as_int(-1), False)

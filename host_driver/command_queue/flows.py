@@ -103,6 +103,12 @@ class Flows:
         """The queue pair for small commands."""
         return next(iter(self._open.copy().values())).queue_pair
 
+    @property
+    def have_threads(self) -> bool:
+        """Whether large commands take flows that all have a thread."""
+        plan = self._plan
+        return bool(self._dials and plan.threaded == plan.flows and self._queue["has_spread"])
+
     def ring_of(self, handle: int) -> CapsuleRing:
         """Return the receive buffers of a queue pair, or else those of the first."""
         rings = {flow.queue_pair.handle: flow.ring for flow in list(self._open.values())}

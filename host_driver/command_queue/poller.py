@@ -264,7 +264,7 @@ class Poller:
                 with self._lock:
                     self._guarded(self._take_inbox)
                     self._guarded(self._pump)
-                if self._device.moves_alone:
+                if self._moves_alone():
                     self._kept_until_ns = self._clock() + STAY_LIMIT_NS
         finally:
             self._leave_turn(operation)
@@ -295,9 +295,11 @@ class Poller:
         deferring(self._drive_to_end, operation, STREAM_STAY_NS, self._keep_for_stream)
 
     def _keep_for_stream(self) -> None:
-        if self._is_streaming or self._device.moves_alone:
-            self._kept_until_ns = self._clock() + STAY_LIMIT_NS
-            self._is_streaming = True
+        self._is_streaming = self._moves_alone()
+        self._kept_until_ns = self._clock() + STAY_LIMIT_NS if self._is_streaming else 0
+
+    def _moves_alone(self) -> bool:
+        return self._device.moves_alone or self._queue.flows.have_threads
 
     def fail(self, error: KvlaneError) -> None:
         """Fail the connection from another thread, for example when the session has ended."""

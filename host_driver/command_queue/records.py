@@ -178,6 +178,7 @@ class Queue:
     flow_count: int
     may_spread: int  # 1 if the agent offers further flows
     always_spreads: int  # 1 if the rules are ignored
+    has_spread: int  # 1 if the last large command has taken further flows
     may_open_flows: int  # 1 while ``Flows.look`` would open one
     wants_flows: int
     needs_look: int  # 1 ends run_until, for ``Flows.look``

@@ -42,6 +42,7 @@ class ThreadedQp:
             self._inner.connect(self._near.endpoint)
             for queue_pair, end in zip((self._near, self._inner), socket.socketpair(), strict=True):
                 queue_pair.attach(end)
+                queue_pair.spare_acks()  # each would wake a thread
             ring.post_recv(self._inner, range(depth))
             ring.post_recv(self._outer, range(depth, 2 * depth))
             self._undo = undo.pop_all()

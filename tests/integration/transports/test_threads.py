@@ -1,5 +1,7 @@
 """A large call takes several lanes on each transport, and sessions share the room for flows."""
 
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 
@@ -53,6 +55,7 @@ def move_blocks(dpu, memory=None):
     rows[:] = 0
     assert dpu.retrieve(keys, rows).ok.all()
     assert np.array_equal(rows, BLOCKS)
+    dpu.delete(keys)
 
 
 def spread(dpu, flows=LANES):
@@ -151,3 +154,27 @@ def test_busy_sessions_get_equal_numbers_of_flows(monkeypatch):
             spread(second, 1)
             wait_until(lambda: further_flows(first) == 1 and not queue_of(second).flows._changing)
             assert further_flows(second) == 1
+
+
+@pytest.mark.parametrize("transport", ["tcp", "shm"])
+def test_eight_busy_ranks_lose_no_block_while_their_flows_give_way(transport):
+    threads, is_over = 15, threading.Event()
+    lanes = f"--set=data.workers={threads}", f"--set=device.transports=[{transport}]"
+
+    def work(dpu):
+        memory = dpu.alloc(BLOCKS.nbytes)
+        while not is_over.is_set():
+            move_blocks(dpu, memory)
+
+    with AgentProcess(*AGENT, *lanes, "--capacity=128MiB") as agent, ExitStack() as undo:
+        ranks, works, pool = [], [], ThreadPoolExecutor(8)
+        try:
+            for _ in range(8):
+                ranks.append(undo.enter_context(connect(agent, transport, threads)))
+                works.append(pool.submit(work, ranks[-1]))
+                wait_until(lambda: works[-1].done() or further_flows(ranks[-1]) >= 8)
+        finally:
+            is_over.set()
+            pool.shutdown()
+        for each in works:
+            each.result()

@@ -182,6 +182,10 @@ class TcpQp:
             self.record["phase"] = Phase.HANDSHAKE if self._tls else Phase.OPEN
             self._core.wake_waiters()
 
+    def spare_acks(self) -> None:
+        """Let SENDs complete when they are sent, for a peer in this process."""
+        self.record["completes_when_sent"] = 1
+
     def is_lost(self, silent_ms: int) -> bool:
         """Whether the stream has ended, or has brought nothing for ``silent_ms`` (0 = any time)."""
         has_ended = self.state is not QpState.RTS or self.record["phase"] == Phase.ENDED
