@@ -49,6 +49,10 @@ SEARCH_FETCHES = 8
 WANTS = 8
 """Wants that are in flight in one peer session."""
 WANT_KEYS = 512
+STRIPE_BYTES = 2 << 20
+"""A command's blocks pass the peer sessions with one holder in turn, so many bytes at a time."""
+BUSY_BYTES, BUSY_LOOK_NS = 8 << 20, 100 * MS
+"""A holder gets further peer sessions once wants have asked it for so much between two looks."""
 SETTLING_NS = 30 * SECOND
 """For so long after members have changed, the directory does not prove that a key is absent."""
 

@@ -69,7 +69,8 @@ class ClusterConfig:
     max_peer_sessions: int = setting(
         64,
         "Sessions over which this agent fetches, one for each holder and namespace in use.",
-        rule="Each takes up to 4 MiB. The one that was idle longest is closed for a new one.",
+        rule="Each takes up to 4 MiB. While some are free, a busy holder gets one for each lane. "
+        "A new holder displaces one of those, or else the one that was idle longest.",
         minimum=1,
         maximum=MAX_PEER_SESSIONS,
     )

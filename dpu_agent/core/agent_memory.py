@@ -62,7 +62,7 @@ SESSION_TCP_BUFFERS = MAX_TCP_PUSHES + 2
 PEER_SESSION_BYTES = 4 * _MIB
 """A session over which a member fetches, and one over which it serves."""
 MEMBER_LANES = 2
-"""A member's lanes on each transport: one sends, and one fetches."""
+"""A member's further lanes for each of the hosts': one sends, and one fetches."""
 _CPUS_A_LANE = 2
 LOCK_REMEDY = (
     "raise it (ulimit -l unlimited, LimitMEMLOCK=infinity), or in a pod add the capability "
@@ -151,9 +151,11 @@ def locked_memory(config: AgentConfig, lanes: int) -> LockedMemory:
             config.offload, lanes, shape.block_bytes, shape.stated_bytes
         )
     # Cards round a queue up to a power of two.
-    sessions = ports * config.sessions.most_sessions() + MEMBER_LANES * is_member * _deep(config)
+    sessions = ports * config.sessions.most_sessions() + _member_queues(config, lanes) * _deep(
+        config
+    )
     total_bytes += 2 * _queue_bytes(config, sessions)
-    total_bytes += (max(lanes, ports) + MEMBER_LANES * is_member) * 2 * PROBE_BYTES
+    total_bytes += (max(lanes, ports) + MEMBER_LANES * is_member * lanes) * 2 * PROBE_BYTES
     return LockedMemory(top_bytes * ports, total_bytes)
 
 
@@ -221,16 +223,21 @@ def _tiers_bytes(config: AgentConfig) -> int:
 def _lanes_bytes(config: AgentConfig, lanes: int) -> int:
     """The hosts' lanes of a transport divide the entries of one completion queue among them."""
     sessions, deep_bytes = config.sessions.most_sessions(), _queue_bytes(config, _deep(config))
-    members, nbytes = MEMBER_LANES * bool(config.cluster.listen), 0
+    members, nbytes = MEMBER_LANES * bool(config.cluster.listen) * lanes, 0
     for name in config.transports():
         # Only these transports' completions pass through the whole queue.
         nbytes += _queue_bytes(config, sessions) if name in (RDMA, UDP) else deep_bytes
-        nbytes += (lanes + members) * LANE_BYTES[name] + members * deep_bytes
+        nbytes += (lanes + members) * LANE_BYTES[name] + _member_queues(config, lanes) * deep_bytes
     if TCP in config.transports():
         nbytes += min(lanes * MAX_TCP_BUFFERS, sessions * SESSION_TCP_BUFFERS) * TCP_BUFFER_BYTES
     if config.nvmeof.listen:  # its lanes are like those of TCP, but each has all its sessions
         nbytes += lanes * (LANE_BYTES[TCP] + deep_bytes)
     return nbytes
+
+
+def _member_queues(config: AgentConfig, lanes: int) -> int:
+    """A member's first lanes have a whole completion queue each, and further ones divide one."""
+    return MEMBER_LANES * bool(config.cluster.listen) * min(lanes, 2)
 
 
 def _deep(config: AgentConfig) -> int:

@@ -19,6 +19,7 @@ from kvlane.errors import CapacityError, TransferError
 
 _TURN_NS = 100_000_000
 """The longest turn of the server's loop; a call ends the turn early."""
+_RESTING_TURN_NS = 60_000_000_000
 
 _log = logging.getLogger(__name__)
 
@@ -54,6 +55,7 @@ class DataWorker:
         """``on_death(error)`` runs in the worker's thread, as the last thing it does."""
         self._server = server
         self.spin_ns = spin_ns
+        self._turn_ns = _TURN_NS
         self._on_death = on_death
         self._inbox: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
         self._gate = threading.RLock()
@@ -75,6 +77,10 @@ class DataWorker:
                     "Linux refuses the agent a thread; raise its limit of tasks or memory"
                 ) from error
             self._thread = thread
+
+    def rest(self, is_resting: bool) -> None:
+        """Take long turns from the next one on, for a server without sessions; or end that."""
+        self._turn_ns = _RESTING_TURN_NS if is_resting else _TURN_NS
 
     def call[T](self, function: Callable[[], T]) -> Future[T]:
         """Run ``function`` in the worker; the future brings its result or its exception."""
@@ -113,7 +119,7 @@ class DataWorker:
 
     def _loop(self) -> None:
         while self._open or self._inbox:
-            self._server.run(self.spin_ns, _TURN_NS, self.wake_fd)
+            self._server.run(self.spin_ns, self._turn_ns, self.wake_fd)
             # Clear the flag before running the calls, so that a later call sets it again.
             self._server.interrupt(False)
             with suppress(BlockingIOError):

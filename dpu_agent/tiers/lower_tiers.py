@@ -141,10 +141,10 @@ class LowerTiers:
         if self.nvme is not None:
             self.nvme.start(self._thread.press)
 
-    def new_lane(self) -> LaneTier:
+    def new_lane(self, *, reads_files: bool = True) -> LaneTier:
         """Return a new lane's connection to the tier thread."""
         assert self._thread is not None
-        reads = self.nvme.lane_reads if self.nvme is not None else None
+        reads = self.nvme.lane_reads if self.nvme is not None and reads_files else None
         room = self._upper.room.new_lane()
         return LaneTier(
             self._thread, room, reserve_bytes(self._top), self._notices, self._clock, reads

@@ -7,7 +7,7 @@ import numpy as np
 from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cache._index_kernels import KeyWords
 from dpu_agent.cluster.directory._table_kernels import find
-from dpu_agent.cluster.limits import FETCH_BYTES, WANT_KEYS, WANTS
+from dpu_agent.cluster.limits import FETCH_BYTES, STRIPE_BYTES, WANT_KEYS, WANTS
 from dpu_agent.cluster.placement._placement_kernels import fingerprint_of
 from dpu_agent.data.counting import Words
 from dpu_agent.data.remote.wants import (
@@ -77,26 +77,28 @@ def use_directory(board: Address[Board], words: Address[int], count: int, secret
 def open_route(
     server: Server, connection: Connection, boot: int, messages: Address[bytes], lkey: int
 ) -> None:
-    """Let wants pass a connection of the fetching lane."""
+    """Let wants pass a connection of a fetching lane, unless all routes are taken."""
     check(connection.route == 0 and messages != 0)
     board = board_at(server.board, 0)
-    connection.route = board.routes + connection.index * _ROUTE_BYTES
-    activate(server.active, connection.index)
-    route = route_at(connection.route, 0)
     enter(board.gate)
-    check(route.boot == 0)  # the last connection at this index has closed its route
-    if CHECKS:
-        for row in range(WANTS):
-            check(want_at(route.wants, row).stage == _IDLE)
-    route.boot, route.owner, route.bell = boot, connection.owner, server.bell
-    route.messages, route.lkey = messages, lkey
+    for index in range(board.route_count):
+        route = route_at(board.routes, index)
+        if route.boot == 0:
+            if CHECKS:
+                for row in range(WANTS):
+                    check(want_at(route.wants, row).stage == _IDLE)
+            route.boot, route.owner, route.bell = boot, connection.owner, server.bell
+            route.messages, route.lkey = messages, lkey
+            connection.route = board.routes + index * _ROUTE_BYTES
+            break
     leave(board.gate)
+    activate(server.active, connection.index)
 
 
 @kernel
 def close_route(server: Server, connection: Connection) -> None:
     """End the route of a connection whose queue pair is closed, and all its wants."""
-    check(connection.route == board_at(server.board, 0).routes + connection.index * _ROUTE_BYTES)
+    check(connection.route != 0)
     gate, route = board_at(server.board, 0).gate, route_at(connection.route, 0)
     enter(gate)
     check(route.bell == server.bell)  # only the fetching lane closes its routes
@@ -151,7 +153,7 @@ def count_lookups(board_addr: Address[Board], hits: int, misses: int) -> None:
 
 @kernel
 def routes_to(board_addr: Address[Board], owner: int, holders: Words) -> Words:
-    """Return the route to each holder, counted from 1, or 0. It may close at any time."""
+    """Return a route to each holder, counted from 1, or 0. It may close at any time."""
     board, routes = board_at(board_addr, 0), np.zeros(len(holders), np.int64)
     for i in range(len(holders)):
         if i > 0 and holders[i] == holders[i - 1]:
@@ -163,6 +165,41 @@ def routes_to(board_addr: Address[Board], owner: int, holders: Words) -> Words:
                 routes[i] = index + 1
                 break
     return routes
+
+
+@kernel
+def _list_siblings(board: Board, number: int, siblings: Words) -> int:
+    """List and count the routes with the holder and owner of a route, all counted from 1."""
+    check(0 < number <= board.route_count == len(siblings))
+    named, count = route_at(board.routes, number - 1), 0
+    for index in range(board.route_count):
+        route = route_at(board.routes, index)
+        is_sibling = route.boot == named.boot != 0 and route.owner == named.owner
+        if is_sibling or index == number - 1:
+            siblings[count] = index + 1
+            count += 1
+    return count
+
+
+@kernel
+def _stripe(board: Board, keys: KeyWords, lengths: Words, routes: Words) -> Words:
+    """Spread ``routes`` over all routes to each holder, and return their number for each key.
+
+    Equal commands choose equal routes, so the later one waits for the blocks of the earlier one.
+    """
+    widths, siblings = np.ones(len(keys), np.int64), np.empty(board.route_count, np.int64)
+    turn = fingerprint_of(keys[0]) if len(keys) > 0 else 0
+    listed = count = stripe_bytes = as_int(0)
+    for i in range(len(keys)):
+        if routes[i] != 0:
+            if routes[i] != listed:
+                listed = routes[i]
+                count = _list_siblings(board, listed, siblings)
+            routes[i], widths[i] = siblings[turn % count], count
+        stripe_bytes += lengths[i]
+        if stripe_bytes >= STRIPE_BYTES:
+            turn, stripe_bytes = turn + 1, 0
+    return widths
 
 
 @kernel
@@ -200,7 +237,7 @@ def _add_key(address: Address[Want], key: KeyWords, nbytes: int) -> bool:
 
 @kernel
 def _ring_fetching_lanes(first: Address[Want]) -> None:
-    """Wake the lane of each want in a list; every transport has its own."""
+    """Wake the fetching lane of each want in a list."""
     last = NULL
     while first != 0:
         want = want_at(first, 0)
@@ -225,7 +262,7 @@ def make_wants(
     check(bell != 0)  # the bell marks a want as taken
     board = board_at(board_addr, 0)
     first: Address[Want] = Address(as_int(0))
-    left = board.round_bytes
+    left, widths = board.round_bytes, _stripe(board, keys, lengths, routes)
     enter(board.gate)
     for i in range(len(keys)):
         if routes[i] == 0 or (first != 0 and lengths[i] > left):
@@ -244,8 +281,10 @@ def make_wants(
             want.stage, want.bell, want.number, want.made_at = _DUE, bell, board.sent_wants, now
             want.message_bytes, want.block_bytes, want.next = WANT_HEADER_BYTES, 0, first
             first = Address(as_int(address))
-        if _add_key(address, keys[i], lengths[i]):
+        # The routes to a holder share one link, so together they get the bytes of one want.
+        if _add_key(address, keys[i], lengths[i] * widths[i]):
             routes[i] = 0
+            route.wanted_bytes += lengths[i]
             left -= lengths[i]
     leave(board.gate)
     _ring_fetching_lanes(first)

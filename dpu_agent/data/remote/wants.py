@@ -1,8 +1,8 @@
 """The want board, through which lanes read the directory and fetch blocks without Python.
 
-A host's lane writes a RETRIEVE's missing keys into wants, one for each holder and round. The
-fetching lane sends each to its holder, which answers with a STORE of the blocks that it has, or
-with an EXIST. The cluster is searched for each block that the wants do not bring.
+A host's lane writes a RETRIEVE's missing keys into wants, one for each route and round. The
+route's fetching lane sends each to its holder, which answers with a STORE of the blocks that it
+has, or with an EXIST. The cluster is searched for each block that the wants do not bring.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Board:
     secret: int
     costs: Address[int]  # a word for each holder's number, as for EntryTable.find
     boots: Address[int]  # each holder's boot number
-    routes: Address[Route]  # one for each connection of the fetching lane
+    routes: Address[Route]  # a fetching lane takes a closed one for each connection
     route_count: int
     round_bytes: int  # one round of a command's wants asks for no more than this
     block_bytes: int  # the length assumed for a block of which only a part is read
@@ -64,7 +64,7 @@ class Board:
 
 
 class Route:
-    """A connection of the fetching lane, over which wants reach one holder."""
+    """A connection of a fetching lane, over which wants reach one holder."""
 
     boot: int  # the holder's boot number; 0 = the route is closed
     owner: int
@@ -73,6 +73,7 @@ class Route:
     messages: Address[bytes]  # WANT_BYTES for each want
     lkey: int
     moved_at: int  # time at which the last block came
+    wanted_bytes: int  # counts the bytes of all wants that this record has had
 
 
 class Want:
@@ -84,7 +85,7 @@ class Want:
     number: int  # counts the wants of the board
     made_at: int
     message_bytes: int
-    block_bytes: int  # the bytes that its blocks may have together
+    block_bytes: int  # its blocks' most bytes together, times the number of routes to its holder
     next: Address[Want]  # the same command's next want, or NULL
 
 
@@ -132,7 +133,7 @@ class WantBoard:
         self.wants["route"] = record["routes"] + places.repeat(WANTS) * ROUTE.itemsize
 
     def last_want_at(self, boot: int, owner: int) -> int:
-        """Return the time of the last want on the route to a holder, or 0."""
+        """Return the time of the last want on the routes to a holder, or 0."""
         chosen = (self.routes["boot"].view(np.uint64) == boot) & (self.routes["owner"] == owner)
         return int(self.wants["made_at"].reshape(-1, WANTS)[chosen].max(initial=0))
 

@@ -20,7 +20,6 @@ import host_driver
 from host_driver import DriverConfig, KeyStatus, SyncDpu
 from host_driver.cluster import ClusterClient
 from host_driver.control import ControlClient
-from host_driver.emulated import spawn_program
 from kvlane.base.settings.config import parse_endpoint
 from kvlane.control.tls import make_certificates
 from kvlane.transport.tcp import greeting
@@ -28,6 +27,7 @@ from kvlane.transport.verbs.transports import TRANSPORTS
 from kvlane_tools.cluster.local import LocalAgent, LocalCluster
 from tests.support.cluster.clusters import (
     BLOCK_BYTES,
+    add_with_rdma,
     cluster_of,
     destroy,
     files_in,
@@ -220,26 +220,6 @@ def test_connections_without_a_session_end_by_count_and_by_time() -> None:
         assert not is_readable(silent[20], 0)
         assert fetches(cluster, agent, holder)
         assert all(map(has_ended, silent))
-
-
-def add_with_rdma(cluster: LocalCluster, environment: dict[str, str], *more: str) -> LocalAgent:
-    settings = {
-        "control.listen": "127.0.0.1:0",
-        "cluster.listen": "127.0.0.1:0",
-        "cluster.seeds": cluster.agents[0].address,
-        "cluster.key_file": cluster.key_file,
-        "device.verbs": "ibverbs",
-        "store.capacity_bytes": "4MiB",
-        "store.block_bytes": BLOCK_BYTES,
-    }
-    options = [f"--set={name}={value}" for name, value in settings.items()]
-    options += "--ready-json", "--workers=1", serving("rdma, tcp"), shared(), *more
-    prefix = ["env", *map("=".join, environment.items() - os.environ.items())]
-    log = cluster.key_file.with_name(f"rdma-{len(cluster.agents)}.log")
-    agent = LocalAgent(options, partial(spawn_program, prefix=prefix), log)
-    cluster.agents.append(agent)
-    agent.wait_ready()
-    return agent
 
 
 def test_a_step_down_from_rdma_is_a_condition(tmp_path: Path) -> None:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +18,7 @@ from click.testing import CliRunner
 import host_driver
 from host_driver import DriverConfig, SyncDpu
 from host_driver.control import ControlClient
+from host_driver.emulated import spawn_program
 from kvlane_tools.cluster.local import LocalAgent, LocalCluster
 from kvlane_tools.command_line.main import main
 from kvlane_tools.replay.payload import fill, verify
@@ -56,6 +59,27 @@ def restart(cluster: LocalCluster, agent: LocalAgent, *options: str) -> LocalAge
     """Kill an agent if it runs, and start another one at its address."""
     agent.kill()
     return cluster.add(f"--set=cluster.listen={agent.address}", *options)
+
+
+def add_with_rdma(cluster: LocalCluster, environment: dict[str, str], *more: str) -> LocalAgent:
+    """Start an agent on emulated RDMA devices, which joins the first member."""
+    settings = {
+        "control.listen": "127.0.0.1:0",
+        "cluster.listen": "127.0.0.1:0",
+        "cluster.seeds": cluster.agents[0].address,
+        "cluster.key_file": cluster.key_file,
+        "device.verbs": "ibverbs",
+        "store.capacity_bytes": "4MiB",
+        "store.block_bytes": BLOCK_BYTES,
+    }
+    options = [f"--set={name}={value}" for name, value in settings.items()]
+    options += "--ready-json", "--workers=1", "--set=device.transports=[rdma, tcp]", shared(), *more
+    prefix = ["env", *map("=".join, environment.items() - os.environ.items())]
+    log = cluster.key_file.with_name(f"rdma-{len(cluster.agents)}.log")
+    agent = LocalAgent(options, partial(spawn_program, prefix=prefix), log)
+    cluster.agents.append(agent)
+    agent.wait_ready()
+    return agent
 
 
 def host_of(agent: LocalAgent, link: str = "udp", **more: Any) -> SyncDpu:

@@ -134,7 +134,7 @@ dpu_agent/core/agent_memory.py, what hosts can add by steps and conversations, a
 {{- end }}
 {{- range $transports }}
 {{- $members := ternary $f.memberLanes 0 $isMember }}
-{{- $total = add $total (mul (add $lanes $members) (get $f.laneBytes .)) (mul $members $queue) }}
+{{- $total = add $total (mul $lanes (add 1 $members) (get $f.laneBytes .)) (mul $members (min $lanes 2) $queue) }}
 {{- $total = add $total (ternary (mul $sessions $completions) $queue (has . (list "rdma" "udp"))) }}
 {{- end }}
 {{- if get $s "nvmeof.listen" }}{{ $total = add $total (mul $lanes (add $f.laneBytes.tcp $queue)) }}{{ end }}

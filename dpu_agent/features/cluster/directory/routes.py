@@ -5,10 +5,10 @@ from __future__ import annotations
 import numpy as np
 
 from dpu_agent.cluster.directory.table import TableView
-from dpu_agent.cluster.limits import MS
+from dpu_agent.cluster.limits import BUSY_BYTES, BUSY_LOOK_NS, MS
 from dpu_agent.cluster.node import Node
 from dpu_agent.data.remote._want_kernels import use_directory
-from dpu_agent.data.remote.wants import BOARD, ROUTE, Bell, WantBoard
+from dpu_agent.data.remote.wants import BOARD, Bell, WantBoard
 from dpu_agent.features.cluster.directory.lookups.service import LookupService
 from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.records import new_records
@@ -18,15 +18,15 @@ _ROUNDS_IN_MEMORY = 4
 
 
 class LaneBoard(WantBoard):
-    """One fetching lane's part of a board: its lock, and the routes from ``first_route`` on."""
+    """The fetching lanes' part of a board: its lock and its routes."""
 
-    def __init__(self, whole: WantBoard, first_route: int) -> None:
+    def __init__(self, whole: WantBoard) -> None:
         self._whole = whole
         self._records = new_records(BOARD, 1)
         self.address = Address(self._records.ctypes.data)
         self.record = self._records[0]
-        self.record["gate"] = whole.record["gate"]
-        self.record["routes"] = whole.record["routes"] + first_route * ROUTE.itemsize
+        for name in "gate", "routes", "route_count":
+            self.record[name] = whole.record[name]
 
     def add_bell(self, wake_fd: int) -> Address[Bell]:
         """Return a bell that lives as long as the whole board."""
@@ -41,8 +41,7 @@ class Routes:
         self._node, self.board = node, board
         board.record["round_bytes"] = capacity_bytes // _ROUNDS_IN_MEMORY
         board.record["block_bytes"] = node.roster.me.member.block_bytes
-        self.open: set[tuple[int, int]] = set()
-        """The holder's boot number and the owner of each route that the fetcher has opened."""
+        self._wanted_bytes, self._look_at = board.routes["wanted_bytes"].copy(), 0
         self._due_at = 0
         self.lookups = LookupService(node, board)
         self._views: tuple[TableView, TableView] | None = None
@@ -53,6 +52,15 @@ class Routes:
 
     def _note_rebuild(self) -> None:
         self._views, self._due_at = None, 0
+
+    def take_busy(self, now: int) -> set[tuple[int, int]]:
+        """Return the holder's boot number and the owner of each route that has lately been busy."""
+        if now < self._look_at:
+            return set()
+        routes, before = self.board.routes, self._wanted_bytes
+        self._wanted_bytes, self._look_at = routes["wanted_bytes"].copy(), now + BUSY_LOOK_NS
+        busy = routes[self._wanted_bytes - before >= BUSY_BYTES]
+        return set(zip(busy["boot"].view(np.uint64).tolist(), busy["owner"].tolist(), strict=True))
 
     def follow(self, now: int) -> None:
         """Show lanes the present table, holders and limits; call this before the node sends."""

@@ -69,7 +69,7 @@ class Sender:
     completions: Address[Wc]  # POLL_BATCH of them
     send: Address[SendWr]
     receive: Address[RecvWr]
-    peers: Address[Peer]  # MOST_SESSIONS of them
+    peers: Address[Peer]  # at most MOST_SESSIONS of them
     stamps: Address[StampsRecord]
     sent_blocks: int
     has_tiers: int

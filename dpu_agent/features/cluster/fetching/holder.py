@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from typing import NamedTuple
 
@@ -21,6 +21,7 @@ from dpu_agent.core.replicas import MaySend
 from dpu_agent.data.worker import DataWorker, WorkerDeadError
 from dpu_agent.features.cluster.fetching._sender_kernels import MOST_SESSIONS
 from dpu_agent.features.cluster.fetching.fetcher import IDLE_S
+from dpu_agent.features.cluster.fetching.peer_lanes import PeerLanes
 from dpu_agent.features.cluster.fetching.sender import PeerQueues, Sender
 from dpu_agent.features.cluster.transport.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.features.cluster.transport.sockets import Channel
@@ -29,16 +30,23 @@ from kvlane.cluster.v1.gossip_pb2 import Attach, Packet
 from kvlane.control.convert import endpoint_from_message, endpoint_message
 from kvlane.control.v1.control_pb2 import MemoryRegion
 from kvlane.errors import CapacityError
+from kvlane.transport.verbs.protocols import Device
 from kvlane.transport.verbs.transports import ROCE, SHM, memory_domain
 
 _LOOK_AGAIN_S = 0.001
 
 
-class SendingPort(NamedTuple):
-    """The sender of one transport, and its thread."""
+class SendingLane(NamedTuple):
+    """A sender, with its thread and its device."""
 
     sender: Sender
     worker: DataWorker
+    device: Device
+
+    def stop(self) -> None:
+        """Stop the thread; the device is not used afterwards."""
+        self.worker.stop()
+        self.sender.set_up.join()
 
 
 class _Session(NamedTuple):
@@ -47,26 +55,37 @@ class _Session(NamedTuple):
     sender: Sender
     worker: DataWorker
     keeps_ages: bool
+    senders: int
+    """The most senders of its transport."""
 
 
 class Holder:
     """A peer session lives as long as its TCP connection, and no pin outlasts a call's time."""
 
-    def __init__(self, edge: Edge, own: LocalBlocks, ports: Mapping[str, SendingPort]) -> None:
+    def __init__(
+        self, edge: Edge, own: LocalBlocks, lanes: Mapping[str, PeerLanes[SendingLane]]
+    ) -> None:
         self._edge = edge
         self._own = own
-        self._ports = ports
+        self._lanes = lanes
+        self._senders: list[SendingLane] = []
         self._numbers = itertools.count(1)
         self._sessions: dict[int, _Session] = {}
         """The sessions of all transports, in the order of their last use."""
         self._answers: set[asyncio.Task[None]] = set()
         self._may_send: MaySend | None = None
         edge.serve("attach", self._on_attach)
+        for each in lanes.values():
+            each.watch(self._add_sender)
+
+    def _add_sender(self, lane: SendingLane) -> None:
+        sender, worker, _ = lane
         loop = asyncio.get_running_loop()
-        for sender, worker in ports.values():
-            sender.watch_closings(lambda at: loop.call_soon_threadsafe(self._close_channel, at))
-            if len(own.stores) > 1:
-                sender.promote_by(partial(self._promote, worker))
+        sender.watch_closings(lambda at: loop.call_soon_threadsafe(self._close_channel, at))
+        if len(self._own.stores) > 1:
+            sender.promote_by(partial(self._promote, worker))
+        sender.restrict_wants(self._may_send)
+        self._senders.append(lane)
 
     def _promote(self, worker: DataWorker, keys: KeyArray, answer: Callable[[], None]) -> None:
         def send(release: Callable[[], None]) -> None:
@@ -89,34 +108,50 @@ class Holder:
     async def restrict_sends(self, may_send: MaySend | None) -> None:
         """Answer that the other blocks are missing, to searches and to wants; None ends that."""
         self._may_send = may_send
-        for sender, worker in self._ports.values():
-            await asyncio.wrap_future(worker.call(partial(sender.restrict_wants, may_send)))
+        calls = [
+            worker.call(partial(sender.restrict_wants, may_send))
+            for sender, worker, _ in self._senders
+        ]
+        await asyncio.gather(*map(asyncio.wrap_future, calls))
 
     async def await_sends(self) -> None:
         """Wait for the sends that have begun. Overdue ones are broken off after a call's time."""
         now_ns = self._edge.now_ns()
         if self._answers:
             await asyncio.wait(self._answers)
-        for sender, worker in self._ports.values():
-            is_sending = partial(sender.has_wants_before, now_ns)
-            while self._sessions:
-                if not await asyncio.wrap_future(worker.call(is_sending)):
-                    break
+        busy = self._senders
+        while busy := [each for each in busy if each.sender.has_sessions]:
+            calls = [
+                worker.call(partial(sender.has_wants_before, now_ns)) for sender, worker, _ in busy
+            ]
+            are_sending = await asyncio.gather(*map(asyncio.wrap_future, calls))
+            if busy := list(itertools.compress(busy, are_sending)):
                 await asyncio.sleep(_LOOK_AGAIN_S)
 
-    def _port_for(self, asked: Attach) -> SendingPort | str:
-        """Return the port of the transport that a member asks for, or the reason against it."""
+    def _lanes_for(self, asked: Attach) -> PeerLanes[SendingLane] | str:
+        """Return the lanes of the transport that a member asks for, or the reason against it."""
         if asked.transport == SHM and asked.memory_domain != memory_domain():
             return "the holder has another machine, network namespace or user"
+        if asked.is_further and len(self._sessions) >= MOST_SESSIONS // 2:
+            return "the holder keeps its free sessions for other nodes"
         names: tuple[str, ...] = ROCE if asked.transport in ROCE else (asked.transport,)
-        refusal = f"the holder serves only {' and '.join(self._ports)}"
-        return next((self._ports[name] for name in names if name in self._ports), refusal)
+        refusal = f"the holder serves only {' and '.join(self._lanes)}"
+        return next((self._lanes[name] for name in names if name in self._lanes), refusal)
 
     async def _on_attach(self, packet: Packet, channel: Channel) -> None:
-        if isinstance(port := self._port_for(packet.attach), str):
-            channel.send(Packet(attach=Attach(refusal=port)))
+        asked = packet.attach
+        if isinstance(lanes := self._lanes_for(asked), str):
+            channel.send(Packet(attach=Attach(refusal=lanes)))
             return
-        session = _Session(next(self._numbers), channel, *port, packet.attach.keeps_ages)
+        placing = nullcontext(lanes.first) if asked.is_probe else lanes.place(packet.boot)
+        async with placing as (sender, worker, _):
+            number = next(self._numbers)
+            await self._serve(
+                _Session(number, channel, sender, worker, asked.keeps_ages, lanes.most)
+            )
+
+    async def _serve(self, session: _Session) -> None:
+        channel = session.channel
         room = asyncio.Semaphore(SEARCH_FETCHES)
         if len(self._sessions) >= MOST_SESSIONS:
             self._end(next(iter(self._sessions.values())))
@@ -144,7 +179,7 @@ class Holder:
 
     async def _attach(self, session: _Session) -> None:
         """Make and connect the session's queues beside the sender, and then hand them over."""
-        number, _, sender, worker, _ = session
+        number, _, sender, worker, *_ = session
         worker.start()
         queues = await sender.set_up.run(sender.new_queues, PeerQueues.close)
         try:
@@ -183,6 +218,7 @@ class Holder:
             region=MemoryRegion(addr=slots.addr, length=slots.length, rkey=slots.rkey),
             probe=MemoryRegion(addr=probe.addr, length=probe.length, rkey=probe.rkey),
             takes_wants=not self._edge.node.roster.me.member.withholds,
+            senders=session.senders,
         )
         session.channel.send(Packet(attach=ours))
         return (await session.channel.receive()).attach

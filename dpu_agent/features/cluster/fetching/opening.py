@@ -4,21 +4,24 @@ from __future__ import annotations
 
 import copy
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from dpu_agent.config import AgentConfig
+from dpu_agent.core.agent_memory import lanes_of
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.pool import PayloadPool
 from dpu_agent.features.cluster.transport.etcd import require_etcd_client
 from dpu_agent.features.cluster.transport.sockets import Sockets, bind, endpoint_text, reason_of
 from dpu_agent.security.cluster_key_file import read_keys
 from dpu_agent.security.guard import prepare_protection
+from kvlane.base.settings.config import parse_endpoint
 from kvlane.errors import ConfigError
-from kvlane.transport.verbs.backends import open_agent_ports
+from kvlane.transport.verbs.backends import HARDWARE_BACKENDS, open_agent_ports, open_device
 from kvlane.transport.verbs.protocols import Device
 from kvlane.transport.verbs.transports import (
     SHM,
@@ -35,11 +38,14 @@ from kvlane.transport.verbs.transports import (
 _log = logging.getLogger(__name__)
 
 
-class DevicePair(NamedTuple):
-    """A member's two devices of one transport."""
+class PeerDevices(NamedTuple):
+    """A member's devices of one transport: the first two, and the way to further ones."""
 
     fetching: Device
     sending: Device
+    lanes: int
+    """The most devices of each of the two kinds."""
+    open_further: Callable[[], Device]
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +54,7 @@ class Resources:
 
     sockets: Sockets
     secrets: Mapping[int, bytes]
-    devices: Mapping[str, DevicePair]
+    devices: Mapping[str, PeerDevices]
     """By transport, the best one first."""
 
 
@@ -105,7 +111,7 @@ def open_resources(config: AgentConfig, undo: ExitStack) -> Resources:
     return Resources(sockets, secrets, devices)
 
 
-def _open_pair(config: AgentConfig, transport: str, host: str, undo: ExitStack) -> DevicePair:
+def _open_pair(config: AgentConfig, transport: str, host: str, undo: ExitStack) -> PeerDevices:
     verbs, options = backend_of(config, transport)
     if verbs == "emulator" and transport == UDP:
         options.setdefault("listen", endpoint_text(host, 0))
@@ -120,7 +126,15 @@ def _open_pair(config: AgentConfig, transport: str, host: str, undo: ExitStack) 
         )
     for device in devices:
         prepare_protection(device, config.security)
-    return DevicePair(devices[0], devices[1])
+    lanes, open_further = lanes_of(config), partial(open_device, verbs, options)
+    if verbs in HARDWARE_BACKENDS:
+        on_port: Any = devices[0]
+        open_further = on_port.sibling
+    elif transport == SHM:  # the lanes themselves are the threads that copy
+        open_further = partial(open_device, verbs, {"channels": 1, **options})
+    elif transport == UDP and parse_endpoint(str(options["listen"]))[1]:
+        lanes = 1  # a firewall may admit only the two fixed ports
+    return PeerDevices(devices[0], devices[1], lanes, open_further)
 
 
 def _open_two(verbs: str, options: Mapping[str, object], undo: ExitStack) -> list[Device]:
@@ -130,7 +144,7 @@ def _open_two(verbs: str, options: Mapping[str, object], undo: ExitStack) -> lis
 
 
 def fetched_into(blocks: Blocks, device: Device) -> Blocks:
-    """The agent's blocks for the lane that takes fetched ones.
+    """The agent's blocks for a lane that takes fetched ones.
 
     A policy may not refuse those, because a host's RETRIEVE reads them from a slot.
     """

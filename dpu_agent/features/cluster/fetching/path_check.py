@@ -26,9 +26,12 @@ _FIRST_LOOK_S = 0.001
 _LOOK_EVERY_S = 0.02
 
 
-async def ask_for_session(channel: Channel, transport: str, boot: int) -> Packet:
+async def ask_for_session(
+    channel: Channel, transport: str, boot: int, *, is_further: bool = False, is_probe: bool = False
+) -> Packet:
     """Return a holder's side of a new session. With ``boot`` 0, any agent answers."""
     ours = Attach(transport=transport, memory_domain=memory_domain(), keeps_ages=True)
+    ours.is_further, ours.is_probe = is_further, is_probe
     channel.send(Packet(attach=ours, receiver=boot))
     return await channel.receive()
 

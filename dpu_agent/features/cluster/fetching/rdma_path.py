@@ -1,4 +1,4 @@
-"""A member's compiled threads: one sends and one fetches on each transport, and one looks up."""
+"""A member's compiled threads: some send and some fetch on each transport, and one looks up."""
 
 from __future__ import annotations
 
@@ -23,16 +23,19 @@ from dpu_agent.data.remote.wants import WantBoard
 from dpu_agent.data.worker import DataWorker
 from dpu_agent.features.cluster.directory.lookups.thread import LookupThread
 from dpu_agent.features.cluster.directory.routes import LaneBoard, Routes
+from dpu_agent.features.cluster.fetching._sender_kernels import MOST_SESSIONS
 from dpu_agent.features.cluster.fetching.checkup import Checkup
 from dpu_agent.features.cluster.fetching.fetcher import DEPTH, Fetcher
-from dpu_agent.features.cluster.fetching.holder import Holder, SendingPort
-from dpu_agent.features.cluster.fetching.opening import DevicePair, Resources, fetched_into
+from dpu_agent.features.cluster.fetching.holder import Holder, SendingLane
+from dpu_agent.features.cluster.fetching.opening import PeerDevices, Resources, fetched_into
 from dpu_agent.features.cluster.fetching.path_check import PathCheck
+from dpu_agent.features.cluster.fetching.peer_lanes import PeerLanes
 from dpu_agent.features.cluster.fetching.sender import Sender
 from dpu_agent.features.cluster.fetching.transport_choice import TransportChoice
 from dpu_agent.features.cluster.transport.edge import Edge
 from dpu_agent.security.upkeep import follow_rejections
-from kvlane.transport.verbs.transports import UDP
+from kvlane.transport.verbs.protocols import Device
+from kvlane.transport.verbs.transports import RDMA, TCP, UDP
 
 _log = logging.getLogger(__name__)
 
@@ -42,24 +45,22 @@ class RdmaPath:
 
     def __init__(self, parts: AgentParts, resources: Resources, edge: Edge) -> None:
         config, agent, tiers = parts.config(), parts.agent, parts.tiers
-        self._agent, self._edge, self._loop = agent, edge, parts.loop
+        self._parts, self._agent, self._edge, self._loop = parts, agent, edge, parts.loop
         blocks, most = tiers.ports[0], config.cluster.max_peer_sessions
-        encrypts = config.security.encrypts
-        self._devices = resources.devices
-        self._lanes: dict[str, Lane] = {}
-        self._ports: dict[str, SendingPort] = {}
-        for transport, devices in self._devices.items():
-            self._add_transport(parts, transport, devices)
-        holder = Holder(edge, parts.blocks, self._ports)
-        if UDP in self._ports:  # as with lanes, the others start with their first session
-            self._ports[UDP].worker.start()
-        board = WantBoard(most * len(self._lanes))
-        self._boards = [LaneBoard(board, most * index) for index in range(len(self._lanes))]
+        self._encrypts = encrypts = config.security.encrypts
+        board = WantBoard(2 * most)  # one lane may open a route before another has closed one
+        self._board = LaneBoard(board)
+        self._fetching: dict[str, PeerLanes[Lane]] = {}
+        self._sending: dict[str, PeerLanes[SendingLane]] = {}
+        for transport, devices in resources.devices.items():
+            self._add_transport(transport, devices, most)
+        holder = Holder(edge, parts.blocks, self._sending)
         self._routes = Routes(edge.node, board, blocks.store.shape.capacity_bytes)
         edge.call_before_flush(lambda: self._routes.follow(edge.now_ns()))
         self._lookups = self._start_lookups(resources.sockets.udp)
         checks = {
-            name: PathCheck(lane, protects=encrypts(name)) for name, lane in self._lanes.items()
+            name: PathCheck(lanes.first, protects=encrypts(name))
+            for name, lanes in self._fetching.items()
         }
         self._choice = choice = TransportChoice(edge, checks)
         limits = AgeLimits(parts.sources, config.max_ages_s())
@@ -68,34 +69,45 @@ class RdmaPath:
             max_age_s = limits.of_owner(owner)
             return SessionTerms(is_peer=True, max_age_s=max_age_s, protects=encrypts(transport))
 
-        self._fetcher = Fetcher(edge, self._lanes, choice, self._routes, most, terms_of)
+        self._fetcher = Fetcher(edge, self._fetching, choice, self._routes, most, terms_of)
         self._checkup = Checkup(edge, choice, config.cluster.seeds, TIMINGS[config.cluster.network])
         self.fetch = self._fetcher.fetch
         self.await_sends, self.end_sessions = holder.await_sends, holder.end_sessions
         self.restrict_sends = holder.restrict_sends
         self.doubt = self._checkup.doubt
 
-    def _add_transport(self, parts: AgentParts, transport: str, devices: DevicePair) -> None:
-        config, agent, tiers = parts.config(), parts.agent, parts.tiers
-        for device in devices:
-            agent.nic_ports.add(device)
-        sender = Sender(
-            devices.sending, tiers.ports[0], protects=config.security.encrypts(transport)
+    def _add_transport(self, transport: str, devices: PeerDevices, most_sessions: int) -> None:
+        self._agent.nic_ports.add(devices.fetching)
+        self._agent.nic_ports.add(devices.sending)
+        new_sender = partial(self._new_sender, transport)
+        self._sending[transport] = PeerLanes(new_sender, devices.sending, devices, MOST_SESSIONS)
+        self._fetching[transport] = PeerLanes(
+            self._new_lane, devices.fetching, devices, most_sessions
         )
-        worker = DataWorker(sender, spin_ns=0, on_death=agent.report_worker_death)
-        self._ports[transport] = SendingPort(sender, worker)
-        self._lanes[transport] = Lane(
-            fetched_into(tiers.ports[0], devices.fetching),
-            SessionsConfig(config.cluster.max_peer_sessions, DEPTH),
-            boot_id=agent.boot_id,
+
+    def _new_sender(self, transport: str, device: Device, most_sessions: int) -> SendingLane:
+        blocks = self._parts.tiers.ports[0]
+        sender = Sender(device, blocks, most_sessions, protects=self._encrypts(transport))
+        worker = DataWorker(sender, spin_ns=0, on_death=self._agent.report_worker_death)
+        if transport == UDP:  # as with lanes, the others start with their first session
+            worker.start()
+        return SendingLane(sender, worker, device)
+
+    def _new_lane(self, device: Device, most_sessions: int) -> Lane:
+        tiers, customers = self._parts.tiers, self._parts.sources.customers
+        lane = Lane(
+            fetched_into(tiers.ports[0], device),
+            SessionsConfig(most_sessions, DEPTH),
+            boot_id=self._agent.boot_id,
             spin_ns=0,
             on_failure=self._note_failure,
-            on_death=agent.report_worker_death,
-            tier=tiers.lower.new_lane() if tiers.lower else None,
+            on_death=self._agent.report_worker_death,
+            tier=tiers.lower.new_lane(reads_files=False) if tiers.lower else None,
         )
         # Fetched blocks get the shares of their customers, but take no turns and meet no quota.
-        turnless = FairnessConfig(turns="never")
-        self._lanes[transport].add_fairness(Fairness(turnless, customers=parts.sources.customers))
+        lane.add_fairness(Fairness(FairnessConfig(turns="never"), customers=customers))
+        lane.worker.call(partial(lane.server.join, self._board, lane.worker.wake_fd)).result()
+        return lane
 
     def _start_lookups(self, gossip: socket.socket) -> LookupThread | None:
         edge, routes = self._edge, self._routes
@@ -109,20 +121,17 @@ class RdmaPath:
         return thread
 
     async def start(self, defer: Defer) -> None:
-        """Connect all lanes to the board of wants."""
-        for lane, board in zip(self._lanes.values(), self._boards, strict=True):
-            lane.worker.call(partial(lane.server.join, board, lane.worker.wake_fd))
+        """Connect the hosts' lanes to the board of wants."""
         await self._agent.defer_to(defer, self._routes.board)
 
     async def stop(self) -> None:
         """Stop all threads."""
         if self._lookups is not None:
             await asyncio.to_thread(self._lookups.stop)
-        for port in self._ports.values():
-            await asyncio.to_thread(port.worker.stop)
-            await asyncio.to_thread(port.sender.set_up.join)
-        for lane in self._lanes.values():
-            await asyncio.to_thread(lane.stop)
+        for sending in self._sending.values():
+            await asyncio.to_thread(sending.stop)
+        for fetching in self._fetching.values():
+            await asyncio.to_thread(fetching.stop)
 
     def causes(self) -> dict[str, str]:
         """Return the conditions of the ports and the transports."""
@@ -141,20 +150,25 @@ class RdmaPath:
         """Return the figures of the peer sessions, the wants and the lookups."""
         board = self._routes.board.record
         counts = self._routes.lookups.counts() + self._fetcher.counts()
+        senders = [each for lanes in self._sending.values() for each in lanes.opened]
         return counts + Counter(
             wants_total=int(board["sent_wants"]),
-            fetched_blocks_total=sum(int(each.record["fetched_blocks"]) for each in self._boards),
+            fetched_blocks_total=int(self._board.record["fetched_blocks"]),
             hits_total=int(board["hits"]),
             misses_total=int(board["misses"]),
-            sent_blocks_total=sum(port.sender.wanted_blocks for port in self._ports.values()),
+            sent_blocks_total=sum(each.sender.wanted_blocks for each in senders),
         )
 
     async def _packet_counters(self) -> Counter[str]:
         """The counters of the member's port and of its devices."""
         counters = self._edge.node.mail.counts + self.counts()
-        for transport, devices in self._devices.items():
-            counters.update(await read_counters(devices.fetching, self._lanes[transport].worker))
-            counters.update(await read_counters(devices.sending, self._ports[transport].worker))
+        for transport, fetching in self._fetching.items():
+            lanes: list[Lane | SendingLane] = [*fetching.opened, *self._sending[transport].opened]
+            for lane in lanes[:1] if transport == RDMA else lanes:  # those of RDMA share a port
+                if transport == TCP:  # any thread may read these, so no resting lane wakes
+                    counters.update(lane.device.counters())
+                else:
+                    counters.update(await read_counters(lane.device, lane.worker))
         return counters
 
     def _note_failure(self, session_id: int, reason: str) -> None:

@@ -91,7 +91,14 @@ class Sender:
     """The server of a ``DataWorker``; that thread alone calls all methods but ``interrupt`` and
     ``new_queues``."""
 
-    def __init__(self, device: Device, blocks: Blocks, *, protects: bool = False) -> None:
+    def __init__(
+        self,
+        device: Device,
+        blocks: Blocks,
+        most_sessions: int = MOST_SESSIONS,
+        *,
+        protects: bool = False,
+    ) -> None:
         self._overdue_ns = NEVER
         self._watchers: list[Callable[[int], object]] = []
         self._promote: Promote = lambda _keys, answer: answer()
@@ -100,9 +107,9 @@ class Sender:
         self._device, self._arena = device, blocks.pool.arena.buffer
         # Hardware pins every page at each registration, which takes too long for each session.
         self._shared_slots = None if protection_of(device) == "psp" else self._register_slots()
-        self._cq = device.create_cq(2 * MOST_SESSIONS * (_SENDS + RECEIVES))
+        self._cq = device.create_cq(2 * most_sessions * (_SENDS + RECEIVES))
         self._record = np.zeros(1, kernels.SENDER)
-        self._peers = np.zeros(MOST_SESSIONS, kernels.PEER)
+        self._peers = np.zeros(most_sessions, kernels.PEER)
         self._completions = np.asarray(new_records(WC, kernels.POLL_BATCH))
         self._send, self._receive = new_records(SEND_WR, 1), new_records(RECV_WR, 1)
         record = self._record
@@ -120,6 +127,11 @@ class Sender:
     def wanted_blocks(self) -> int:
         """The number of blocks that other agents have read for wants; any thread may ask."""
         return int(self._record["sent_blocks"][0])
+
+    @property
+    def has_sessions(self) -> bool:
+        """Whether any queue pair may still send blocks; any thread may ask."""
+        return bool(self._peers["number"].any())
 
     def watch_closings(self, watcher: Callable[[int], object]) -> None:
         """Tell a function the number of each closed session; call this before the first one."""
@@ -158,8 +170,8 @@ class Sender:
 
     def open(self, number: int, queues: PeerQueues, session_id: int) -> None:
         """Serve a session over connected queues, which ``close`` then releases."""
-        if len(self._sessions) == MOST_SESSIONS:
-            raise CapacityError(f"all {MOST_SESSIONS} peer sessions are taken; close one")
+        if len(self._sessions) == len(self._peers):
+            raise CapacityError(f"all {len(self._peers)} peer sessions are taken; close one")
         index, pins = int(self._peers["number"].argmin()), np.empty(WANTS * WANT_KEYS, np.int64)
         capsules, receives = np.split(queues.memory, [kernels.RECEIVES_AT])
         buffers = capsules.reshape(CAPSULES, -1), receives.reshape(RECEIVES, RESPONSE_BYTES)

@@ -135,7 +135,7 @@ class TransportChoice:
 
     async def _read(self, survey: Survey, transport: str) -> None:
         with contextlib.closing(await self._edge.connect(survey.address)) as channel:
-            answer = await ask_for_session(channel, transport, survey.boot)
+            answer = await ask_for_session(channel, transport, survey.boot, is_probe=True)
             survey.answers.append(answer)
             if answer.sender == self._edge.node.mail.address:
                 raise TransferError("the holder has this node's address; give it another")

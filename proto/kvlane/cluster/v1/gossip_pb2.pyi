@@ -480,7 +480,7 @@ class Holders(_message.Message):
     def __init__(self, positions: _Optional[_Iterable[int]] = ..., boots: _Optional[_Iterable[int]] = ..., lacks: _Optional[_Iterable[int]] = ..., lacks_many: bool = ...) -> None: ...
 
 class Attach(_message.Message):
-    __slots__ = ("endpoint", "region", "session", "takes_wants", "transport", "memory_domain", "refusal", "probe", "keeps_ages")
+    __slots__ = ("endpoint", "region", "session", "takes_wants", "transport", "memory_domain", "refusal", "probe", "keeps_ages", "senders", "is_further", "is_probe")
     ENDPOINT_FIELD_NUMBER: _ClassVar[int]
     REGION_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
@@ -490,6 +490,9 @@ class Attach(_message.Message):
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     PROBE_FIELD_NUMBER: _ClassVar[int]
     KEEPS_AGES_FIELD_NUMBER: _ClassVar[int]
+    SENDERS_FIELD_NUMBER: _ClassVar[int]
+    IS_FURTHER_FIELD_NUMBER: _ClassVar[int]
+    IS_PROBE_FIELD_NUMBER: _ClassVar[int]
     endpoint: _control_pb2.QpEndpoint
     region: _control_pb2.MemoryRegion
     session: int
@@ -499,7 +502,10 @@ class Attach(_message.Message):
     refusal: str
     probe: _control_pb2.MemoryRegion
     keeps_ages: bool
-    def __init__(self, endpoint: _Optional[_Union[_control_pb2.QpEndpoint, _Mapping]] = ..., region: _Optional[_Union[_control_pb2.MemoryRegion, _Mapping]] = ..., session: _Optional[int] = ..., takes_wants: bool = ..., transport: _Optional[str] = ..., memory_domain: _Optional[str] = ..., refusal: _Optional[str] = ..., probe: _Optional[_Union[_control_pb2.MemoryRegion, _Mapping]] = ..., keeps_ages: bool = ...) -> None: ...
+    senders: int
+    is_further: bool
+    is_probe: bool
+    def __init__(self, endpoint: _Optional[_Union[_control_pb2.QpEndpoint, _Mapping]] = ..., region: _Optional[_Union[_control_pb2.MemoryRegion, _Mapping]] = ..., session: _Optional[int] = ..., takes_wants: bool = ..., transport: _Optional[str] = ..., memory_domain: _Optional[str] = ..., refusal: _Optional[str] = ..., probe: _Optional[_Union[_control_pb2.MemoryRegion, _Mapping]] = ..., keeps_ages: bool = ..., senders: _Optional[int] = ..., is_further: bool = ..., is_probe: bool = ...) -> None: ...
 
 class Offer(_message.Message):
     __slots__ = ("keys", "namespace", "may_evict", "persistent", "tenant", "spares_persistent", "versions", "has_values", "owner_name", "stored_s")

@@ -86,6 +86,10 @@ class HardwareDevice:
         opened = self._opened
         return int(opened.limits.max_cqe) if opened else SOFT_ROCE_COMPLETIONS
 
+    def sibling(self) -> HardwareDevice:
+        """Open a device for another thread, which shares this one's port and registrations."""
+        return HardwareDevice(self._core.binding, self.options, port=self.port)
+
     def resume(self, opened: OpenPort) -> None:
         """Create the completion queues on a port that has opened."""
         with self._creating, self._verbs.lock:
