@@ -11,12 +11,12 @@ from dataclasses import dataclass
 from emulator.pcie import _entry_kernels as kernels
 from emulator.pcie.control_socket import ControlSocket, File, Received
 from emulator.pcie.layout import CHANNEL_BYTES, HIDDEN_BOARD, MAX_OFFERS, MESSAGES_PER_TURN
-from emulator.pcie.mapping import Mapping, map_of_peer
 from emulator.pcie.messages import Message, MessageKind, Refusal, is_local, refusal_text
 from emulator.pcie.peers import Copy, Introduction, PeerDevice, Peers, QpLink, Reach
 from emulator.pcie.regions import Allocation, Allocations, Board
 from emulator.pcie.state import State, index_of
 from kvlane.errors import CapacityError, ProtocolError, VerbsError
+from kvlane.transport.shared_memory import Mapping, map_of_peer
 from kvlane.transport.verbs.enums import QpState
 from kvlane.transport.verbs.protocols import QpEndpoint
 

@@ -18,7 +18,6 @@ from emulator.pcie.channels import AUTO_CHANNELS, Channels
 from emulator.pcie.connections import Connections
 from emulator.pcie.control_socket import ControlSocket
 from emulator.pcie.layout import MAX_MESSAGE_BYTES
-from emulator.pcie.mapping import populate
 from emulator.pcie.peers import QpLink, Reach, why_not_reached
 from emulator.pcie.regions import NOWHERE, REMOTE, Allocations, Board
 from emulator.pcie.state import State, index_of
@@ -27,6 +26,7 @@ from kvlane.errors import CapacityError, QueueFullError, VerbsError
 from kvlane.kernels.native.calls import PROTOTYPE
 from kvlane.kernels.native.records import Address
 from kvlane.limits import ROCE_V2_UDP_PORT
+from kvlane.transport.shared_memory import populate
 from kvlane.transport.verbs.calls import FAULT, PostResult
 from kvlane.transport.verbs.device_lock import waking_lock
 from kvlane.transport.verbs.enums import AccessFlags, QpState

@@ -13,11 +13,11 @@ from dataclasses import dataclass
 import numpy as np
 
 from emulator.pcie import layout
-from emulator.pcie.mapping import NO_DESCRIPTORS, Mapping, SharedFile, map_of_peer
 from emulator.pcie.state import State
 from kvlane.base.system.descriptors import pidfd_open
 from kvlane.errors import CapacityError, ProtocolError
 from kvlane.kernels.native._sleep_kernels import load_word, store_word
+from kvlane.transport.shared_memory import NO_DESCRIPTORS, Mapping, SharedFile, map_of_peer
 from kvlane.transport.verbs.enums import WcStatus
 from kvlane.transport.verbs.protocols import QpEndpoint, QpOptions
 from kvlane.transport.verbs.records import new_records

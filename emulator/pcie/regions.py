@@ -15,10 +15,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from emulator.pcie import layout
-from emulator.pcie.mapping import SharedFile, shared_memory
 from kvlane.errors import CapacityError
 from kvlane.kernels.native._sleep_kernels import store_word
 from kvlane.kernels.native.records import Address
+from kvlane.transport.shared_memory import SharedFile, shared_memory
+from kvlane.transport.shared_pages import SharedPages, shared_pages_at
 from kvlane.transport.verbs.enums import AccessFlags
 
 REMOTE = AccessFlags.REMOTE_READ | AccessFlags.REMOTE_WRITE
@@ -35,6 +36,8 @@ class Allocation:
     announced: bool = False
     is_borrowed: bool = False
     """True for memory of another device in this process; only the descriptor is this device's."""
+    pages: SharedPages | None = None
+    """The state of borrowed memory that must keep its pages."""
     is_withdrawn: bool = False
     """True once peers must not use their mappings of it; transfers are then bounced."""
 
@@ -85,21 +88,30 @@ class Allocations:
         return (allocation, offset) if offset + length <= allocation.shared.mapping.nbytes else None
 
     def borrow(self, addr: int, length: int) -> tuple[Allocation, int] | None:
-        """Find a range in another device's allocations, so that peers can map it through this one.
+        """Find a range in shared pages or another device's allocations, so that peers can map it.
 
         The caller keeps the memory alive until ``give_back``. A revocable device neither borrows
-        nor lends, because ``detach`` would cut off the other device's peers.
+        nor lends allocations, because ``detach`` would cut off the other device's peers.
         """
+        pages = shared_pages_at(addr)
+        if pages and length <= pages.file.mapping.nbytes and (ours := self._loan_of(pages.file)):
+            ours.pages = pages
+            return ours, 0
         for other in list(_allocations):
             if self.revocable or other.revocable:
                 continue
             for start, theirs in list(other._by_start.items()):
                 is_inside = 0 <= addr - start <= theirs.shared.mapping.nbytes - length
-                if is_inside and self._free_ids and (shared := theirs.shared.duplicate()):
-                    ours = Allocation(shared, self._free_ids.popleft(), is_borrowed=True)
-                    self._borrowed[ours.map_id] = ours
+                if is_inside and (ours := self._loan_of(theirs.shared)):
                     return ours, addr - start
         return None
+
+    def _loan_of(self, file: SharedFile) -> Allocation | None:
+        if not (self._free_ids and (shared := file.duplicate())):
+            return None
+        loan = Allocation(shared, self._free_ids.popleft(), is_borrowed=True)
+        self._borrowed[loan.map_id] = loan
+        return loan
 
     def give_back(self, map_id: int) -> None:
         """End a loan; the next ``sweep`` has peers unmap the memory."""
@@ -113,9 +125,12 @@ class Allocations:
         return [each for each in every if each.announced and each.shared.fd >= 0]
 
     def detach(self, allocation: Allocation) -> None:
-        """Move an allocation to private pages at the same address. Peers keep the old pages."""
+        """Move an allocation to private pages at the same address, or else mark it as spoiled."""
         shared = allocation.shared
-        if shared.fd >= 0:
+        if allocation.pages:
+            allocation.pages.is_spoiled = True
+            shared.close_file()
+        elif shared.fd >= 0:
             shared.mapping.make_private(shared.fd)
             shared.mapping.copy_all_pages()
             shared.close_file()

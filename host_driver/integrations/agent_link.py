@@ -185,6 +185,11 @@ class AgentLink:
         self._dpu.register(memory)
         self._memories.append(memory)
 
+    def free(self, memory: Any) -> None:
+        """Undo ``register``."""
+        self._memories = [each for each in self._memories if each is not memory]
+        self._dpu.free(memory)
+
     def call[T](self, operation: Callable[[SyncDpu], T], otherwise: T) -> T:
         """Return ``operation(dpu)``, or ``otherwise`` if the agent fails. Raise ``ConfigError``."""
         if self._pid not in (0, os.getpid()):  # a forked child needs a connection of its own

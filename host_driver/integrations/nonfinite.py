@@ -114,16 +114,6 @@ class FloatLayout:
             self.nbytes += count * page.nbytes
         self.spans = tuple(spans)
 
-    @property
-    def aligned_spans(self) -> list[Span]:
-        """The spans that can be viewed as their type in an array of blocks, as a device needs."""
-        return [
-            span
-            for span in self.spans
-            if not math.gcd(self.nbytes, span.start, span.run_stride, span.page_stride)
-            % span.type.nbytes
-        ]
-
     def count_finite(self, blocks: Blocks) -> int:
         """Count the blocks in host memory before the first one with NaN or infinity."""
         if not self.spans or not len(blocks):

@@ -50,6 +50,8 @@ MAX_DEVICE_FAULTS = 1024
 MAX_FAULT_CALL = 10**15
 MAX_FAULT_TIME_S = 86400
 MAX_STALL_MS = 600_000
+MAX_TESTING_THREADS = 8
+"""The threads with which a rank of vLLM tests its saves for NaN."""
 MAX_CHANNELS = 16
 """Processors that copy together for one device of the pcie link."""
 MAX_REGIONS_PER_SESSION = 1024

@@ -13,6 +13,7 @@
 #include <torch/library.h>
 
 #include <array>
+#include <atomic>
 #include <cstring>
 #include <functional>
 #include <map>
@@ -324,10 +325,10 @@ Tensor copy(const Tensor& source, const Tensor& target, bool non_blocking) {
     return target;
   }
   TORCH_CHECK(source.is_contiguous() && target.is_contiguous(), "a transfer must be contiguous");
-  Lock lock(mutex);
+  // No lock here: a copy of `target` takes Python's, which a thread that waits for ours may hold.
   Device device = (source.is_cpu() ? target : source).device();
   bool is_pageable = !is_pinned((source.is_cpu() ? source : target).data_ptr());
-  counts.pageable_transfers += is_pageable;
+  std::atomic_ref(counts.pageable_transfers) += is_pageable;
   launch(device, counts.transfers, work, source, target);
   if (is_pageable || !non_blocking) {
     wait_for(end_of(current_stream(device)));

@@ -48,15 +48,12 @@ class Mover:
     """Has a thread for each direction, so that no load waits for a save. Any thread may call."""
 
     def __init__(
-        self,
-        links: Sequence[AgentLink],
-        slots: int = SLOTS_PER_LINK,
-        clock_s: Callable[[], float] = time.monotonic,
+        self, links: Sequence[AgentLink], clock_s: Callable[[], float] = time.monotonic
     ) -> None:
-        """Each of the ``links`` to one agent has ``slots`` batches in flight in each direction."""
+        """All ``links`` lead to one agent."""
         self._links = links
         self._clock_s = clock_s
-        self._slots = slots * len(links)
+        self._slots = SLOTS_PER_LINK * len(links)
         self._is_closed = False
         self._start()
 

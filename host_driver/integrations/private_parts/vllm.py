@@ -62,6 +62,10 @@ class VllmPart(Part):
     LOADED = _STEPS, "Scheduler.finished_recving_kv_req_ids", "to drop loaded blocks in a reset"
     FAILED_LOADS = _STEPS, "Scheduler.failed_recving_kv_req_ids", "to have their requests restart"
 
+    # Parts that move blocks beside the steps.
+    BATCHED_COPY = "vllm._custom_ops", "swap_blocks_batch", "to copy blocks by DMA"
+    DEFERS_FREES = _STEPS, "Scheduler.defer_block_free", "to load beside a step"
+
     # Names with an underscore.
     CACHE_CONFIG = _CONNECTOR, "KVConnectorBase_V1._kv_cache_config", "to find its own parents"
     ENGINE_CONFIG = _CONNECTOR, "KVConnectorBase_V1._vllm_config", "to read the settings"

@@ -384,6 +384,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         if plan.loads:
             # vLLM then starts them before the step. Behind it, they would end one step later.
             scheduler_output.has_sync_kv_loads = True
+            plan.has_unused_blocks = self._leaves_blocks_alone(scheduler_output)
         if self._server is None:
             return StepMetadata(plan)
         plan.reset, epoch = 0, self._scheduling().epoch  # the whole server answers, not the workers
@@ -497,6 +498,12 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
             if half is not None:
                 half.close()
         self._scheduler = self._worker = None
+
+    def _leaves_blocks_alone(self, step: Any) -> bool:
+        """Whether vLLM frees a block only after its last step, and prepares none in this step."""
+        is_plain = self._groups.is_plain and not self._settings.by_layer
+        prepares = step.new_block_ids_to_zero or step.kv_cache_block_copies
+        return bool(is_plain and self._engine.scheduler.defer_block_free and not prepares)
 
     def _hear_weights(self, reports: list[WeightsReport]) -> None:
         has_new_keys = self._scheduling().weights_reported(reports)

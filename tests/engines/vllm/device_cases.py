@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import sys
 import threading
 from contextlib import closing
@@ -10,13 +11,12 @@ import numpy as np
 import pytest
 import torch
 
-from host_driver.integrations.packed_records import record_page
 from host_driver.integrations.vllm.protocol.plan import BlockRun, StepPlan
 from host_driver.integrations.vllm.protocol.settings import ConnectorSettings
-from host_driver.integrations.vllm.worker import layer_loads, paged_cache
+from host_driver.integrations.vllm.worker import device_copies, layer_loads, row_tests
 from host_driver.integrations.vllm.worker.paged_cache import PagedCache
 from host_driver.integrations.vllm.worker.side import WorkerSide
-from host_driver.integrations.vllm.worker.staged_cache import StagedCache
+from host_driver.integrations.vllm.worker.staged_cache import BUFFERS, Buffer
 from kvlane.keys import adopted_key
 from tests.engines import simulated_device
 from tests.engines.simulated_device import on_device
@@ -27,7 +27,6 @@ COUNTS = simulated_device.load()
 DEVICE, ROOT = 1, bytes(32)
 DEFAULT_STREAM = torch.accelerator.current_stream(DEVICE)
 TOKENS = 16
-FLOATS = "float16", "bfloat16", "float32", "float8_e4m3fn", "float8_e5m2", "float8_e4m3fnuz"
 EQUAL = ((2, 32),) * 3
 """The heads of each layer, and the bytes of a token in each head."""
 SHAPES = {
@@ -71,7 +70,7 @@ class Rank:
         with torch.inference_mode():
             self.cache = PagedCache(self.layers, 2 * blocks)
         if batch_blocks:
-            settings["staging_bytes"] = int(2 * batch_blocks * self.cache.block_bytes)
+            settings["staging_bytes"] = int(BUFFERS * batch_blocks * self.cache.block_bytes)
         self.settings = ConnectorSettings(target="nowhere:1", **settings)
         self.worker = WorkerSide(self.agent, [self.cache], [ROOT], self.settings)
         self.names = [b"%d" % n for n in range(blocks)]
@@ -97,9 +96,9 @@ class Rank:
         self.worker.begin_saves(StepPlan(saves=[run]))
         wait_until(self.worker.saver.take_ended)
 
-    def begin_load(self):
+    def begin_load(self, **plan):
         run = BlockRun("b", self.names, list(range(self.blocks, 2 * self.blocks)))
-        self.worker.begin_loads(StepPlan(loads=[run]))
+        self.worker.begin_loads(StepPlan(loads=[run], **plan))
 
     def end_load(self):
         """Return the missing blocks."""
@@ -118,6 +117,42 @@ def _model_thread():
     torch.accelerator.set_device_index(DEVICE)
     torch.accelerator.set_stream(torch.Stream())
     COUNTS.reset()
+
+
+class StandInCuda:
+    """The calls of ``CudaCalls``, made of the simulated device's own."""
+
+    def __init__(self, device):
+        self._device, self.copies = device, 0
+
+    def enter_thread(self):
+        assert torch.accelerator.current_device_index() == DEVICE
+
+    def new_stream(self):
+        return torch.Stream(self._device)
+
+    def new_staging(self, nbytes):
+        return torch.zeros(nbytes, dtype=torch.uint8, pin_memory=True).numpy()
+
+    def copy(self, sources, targets, sizes):
+        self.copies += 1
+        for source, target, nbytes in np.stack([sources, targets, sizes], 1).tolist():
+            self._view(target, nbytes).copy_(self._view(source, nbytes), non_blocking=True)
+
+    def _view(self, address, nbytes):
+        octets = (ctypes.c_uint8 * nbytes).from_address(address)
+        on_host = torch.frombuffer(octets, dtype=torch.uint8)
+        return on_host if on_host.is_pinned() else on_device(on_host, DEVICE)
+
+
+@pytest.fixture(params=["kernels", "dma"], autouse=True)
+def is_dma(request, monkeypatch):
+    """Runs each case with both kinds of copies."""
+    device_copies.queue_of.cache_clear()
+    if request.param == "dma":
+        monkeypatch.setattr(device_copies, "cuda_calls", StandInCuda)
+        monkeypatch.setattr(device_copies, "LEAST_DMA_BYTES", 1)
+    return request.param == "dma"
 
 
 def round_trip_is_right(shapes=EQUAL, *, clears=True, **settings):
@@ -195,7 +230,7 @@ def test_8192_tokens_of_32_layers_wait_for_the_device_seldom(by_layer, most_wait
 
 
 @pytest.mark.parametrize("shapes", SHAPES.values(), ids=SHAPES)
-def test_a_batch_is_one_gather_and_one_transfer_that_overlap_with_the_network(shapes):
+def test_a_batch_is_one_call_that_overlaps_with_the_network(shapes, is_dma):
     with closing(Rank(shapes, blocks=8, batch_blocks=2)) as rank:
         rank.save()
         rank.begin_load()
@@ -211,9 +246,12 @@ def test_a_batch_is_one_gather_and_one_transfer_that_overlap_with_the_network(sh
         rank.save()
         rank.begin_load()
         rank.end_load()
-        # The ids of each of the 8 batches take a transfer too, and their chunks' numbers a kernel.
-        assert (COUNTS.kernels, COUNTS.transfers, COUNTS.pageable_transfers) == (16, 16, 0)
-        assert in_flight == [0, 1, 1, 1, 1, 1, 1, 0]
+        # With kernels, the ids of each of the 8 batches take a transfer, and their chunks a kernel.
+        expected = (0, 16 * len(shapes), 0) if is_dma else (16, 16, 0)
+        assert (COUNTS.kernels, COUNTS.transfers, COUNTS.pageable_transfers) == expected
+        assert not is_dma or device_copies.queue_of(rank.cache.device).cuda.copies == 16
+        # A save's copy runs one batch ahead of its STORE.
+        assert in_flight == [0, 0, 1, 1, 1, 1, 1, 0]
 
 
 @pytest.mark.parametrize("by_layer", [False, True])
@@ -263,36 +301,41 @@ def test_each_copy_thread_has_a_stream_that_waits_for_no_later_step():
         assert COUNTS.streams == streams + 2
 
 
-@pytest.mark.parametrize("name", FLOATS)
-@pytest.mark.parametrize("heads", [1, 2])
-def test_the_device_finds_each_kind_of_nonfinite_value_as_a_cpu_does(name, heads):
-    dtype, rng = getattr(torch, name), torch.Generator().manual_seed(0)
-    octets = torch.randint(256, (2, 512, 2, 1, 8), dtype=torch.uint8, generator=rng)
-    octets[:, ::7, 1, 0, -2:] = torch.tensor([0xFF, 0x80 if "uz" in name else 0xFF])
-    values = octets.view(dtype)
-    expected = ~values.double().isfinite().movedim(1, 0).flatten(1).all(1).numpy()
-    layers = {str(n): on_device(each, DEVICE) for n, each in enumerate(values)}
-    cache = PagedCache(layers, 512, heads)
-    rows, marks = cache.new_staging(octets.numel()), np.zeros(512, np.bool_)
+@pytest.mark.parametrize("first", [0, 1, 200, 511])
+def test_the_first_nan_is_found_once_its_copy_has_ended(monkeypatch, first):
+    monkeypatch.setattr(row_tests, "_LEAST_PART_BYTES", 1)
+    right = torch.ones((2, 512, 1, 1, 8), dtype=torch.float16)
+    right[1, first::100, 0, 0, 3] = torch.nan
+    values = torch.zeros_like(right)
+    cache = PagedCache({str(n): on_device(each, DEVICE) for n, each in enumerate(values)}, 512)
+    values[:] = right
+    rows, marks = cache.new_staging(right.nbytes), np.zeros(512, np.bool_)
     cache.gather(range(512), rows, marks)()
-    assert 0 < expected.sum() < 512
-    assert marks.tolist() == expected.tolist()
-    assert rows.sum() == octets.sum(), "the test has changed the bytes"
-    assert (COUNTS.waits, COUNTS.pageable_transfers) == (1, 0)
+    assert marks.argmax() == first
+    assert marks[first]
+    assert rows.tobytes() == right.movedim(1, 0).numpy().tobytes()
 
 
-def test_the_device_tests_only_the_values_of_a_packed_page():
-    octets = torch.zeros((3, 700, 1, 2, 584), dtype=torch.uint8)
-    places = torch.arange(700) * 5 % (2 * 584)
-    octets.view(3, 700, -1)[torch.arange(700) % 3, torch.arange(700), places] = 0xFF
-    layers = {str(n): on_device(each, DEVICE) for n, each in enumerate(octets)}
-    pages = {name: [record_page(584, 2 * 584, is_fnuz=False)] for name in layers}
-    cache = PagedCache(layers, 700, 1, pages)
-    rows, marks = cache.new_staging(octets.numel()), np.zeros(700, np.bool_)
-    cache.gather(range(700), rows, marks)()
-    # One such byte is NaN in FP8 and in a scale, but not in bfloat16 or in padding.
-    expected = torch.where(places < 2 * 576, places % 576 < 448, places % 8 < 7)
-    assert marks.tolist() == expected.tolist()
+def test_a_load_into_unused_blocks_waits_for_no_step():
+    with closing(Rank()) as rank:
+        rank.save()
+        rank.queue_step()
+        rank.begin_load(has_unused_blocks=True)
+        assert rank.end_load() == set()
+        assert COUNTS.pending == len(rank.layers)
+
+
+def test_a_failed_copy_loads_nothing_and_says_why(monkeypatch, caplog):
+    def fail(*_):
+        raise RuntimeError("the copy is refused")
+
+    with closing(Rank()) as rank:
+        rank.save()
+        monkeypatch.setattr(StandInCuda, "copy", fail)
+        monkeypatch.setattr(device_copies, "_pinned", fail)
+        rank.begin_load()
+        assert rank.end_load() == set(range(8, 16))
+        assert "the copy is refused" in caplog.text
 
 
 # Controls: without any one of the waits, the checks above fail.
@@ -312,21 +355,23 @@ def test_a_transfer_that_ignores_the_step_is_noticed(monkeypatch, caller, clears
 @pytest.mark.parametrize(
     "caller",
     [
-        pytest.param("rows", id="a buffer is reused before its copy has ended"),
+        pytest.param("take", id="a buffer is reused before its copy has ended"),
         pytest.param("open", id="a buffer is stored before its copy has ended"),
         pytest.param("wait_for_all", id="a load is reported before its copy has ended"),
     ],
 )
 @pytest.mark.parametrize("by_layer", [False, True])
 def test_a_missing_wait_for_a_buffer_is_noticed(monkeypatch, caller, by_layer):
-    wait_for = StagedCache.wait_for
+    wait = Buffer.wait
 
-    def unless_called_by(staging, turn):
+    def unless_called_by(buffer):
         if sys._getframe(1).f_code.co_name != caller:
-            wait_for(staging, turn)
+            wait(buffer)
 
-    monkeypatch.setattr(StagedCache, "wait_for", unless_called_by)
-    assert not round_trip_is_right(by_layer=by_layer)
+    monkeypatch.setattr(Buffer, "wait", unless_called_by)
+    # The threads that test for NaN would run the copies.
+    monkeypatch.setattr(row_tests.RowTests, "begin", lambda _, copied, *__: copied)
+    assert not round_trip_is_right(batch_blocks=1, by_layer=by_layer)
 
 
 @pytest.mark.usefixtures("_single_layers")
@@ -339,11 +384,12 @@ def test_a_model_that_waits_only_for_the_network_is_noticed(monkeypatch):
 
 
 def test_a_thread_on_the_wrong_device_is_noticed(monkeypatch):
-    monkeypatch.setattr(paged_cache, "_select", lambda device: None)
+    monkeypatch.setattr(device_copies.DeviceQueue, "_enter_thread", lambda _: None)
     round_trip_is_right()
     assert COUNTS.calls[0] > 0
 
 
+@pytest.mark.parametrize("is_dma", ["kernels"], indirect=True)
 def test_a_transfer_from_pageable_memory_is_noticed():
     with closing(Rank()) as rank:
         rows = rank.cache.new_staging(1)

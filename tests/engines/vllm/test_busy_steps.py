@@ -69,6 +69,21 @@ def test_a_load_starts_before_its_step(new_replica):
     assert engine.last_output.has_sync_kv_loads
 
 
+@pytest.mark.parametrize("defers_frees", [False, True])
+@pytest.mark.parametrize(("kinds", "by_layer"), [(PLAIN, False), (PLAIN, True), (HYBRID, False)])
+def test_a_load_waits_for_a_step_that_may_use_its_blocks(
+    new_replica, kinds, by_layer, defers_frees
+):
+    engine = new_replica(kinds, by_layer=by_layer)
+    engine.scheduler.defer_block_free = defers_frees
+    engine.remember(PROMPT, 1)
+    engine.add("a", PROMPT)
+    engine.step()
+    plan = engine.last_output.kv_connector_metadata.plan
+    assert plan.loads
+    assert plan.has_unused_blocks == (defers_frees and kinds == PLAIN and not by_layer)
+
+
 def test_a_preempted_request_loads_the_blocks_that_it_has_saved(new_replica):
     engine = new_replica(blocks=2 * BLOCKS + 4)
     engine.add("a", PROMPT, 6 * BLOCK_TOKENS)

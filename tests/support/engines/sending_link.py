@@ -27,6 +27,8 @@ class SendingLink:
     def register(self, memory):
         """Any memory will do."""
 
+    free = register
+
     def report_nonfinite(self, blocks):
         """This link counts no dropped blocks."""
 

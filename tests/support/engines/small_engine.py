@@ -7,6 +7,7 @@ as ``vllm_requests`` has them, and for each rank a cache in plain memory.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from types import TracebackType
 
 import numpy as np
@@ -23,6 +24,7 @@ from host_driver.integrations.vllm.worker.block_saves import Saver
 from host_driver.integrations.vllm.worker.staged_cache import StagedCache
 from kvlane.keys import adopted_key, root_key
 from kvlane.namespace import Namespace
+from kvlane.transport.shared_pages import new_shared_pages
 from tests.support.driver.driver_calls import BLOCK
 from tests.support.engines.memory_cache import MemoryCache
 from tests.support.engines.vllm_requests import FakePool, FakeRequest, FakeStep, new_side
@@ -40,10 +42,17 @@ def nothing() -> None:
 class SmallRank:
     """One worker."""
 
-    def __init__(self, target: str, namespace: Namespace, deadline_ms: int) -> None:
-        config = DriverConfig(staging_bytes=1 << 20)
+    def __init__(
+        self,
+        target: str,
+        namespace: Namespace,
+        deadline_ms: int,
+        block_bytes: int = BLOCK,
+        threads: int = 0,
+    ) -> None:
+        config = DriverConfig(staging_bytes=1 << 20, threads=threads)
         self.root = root_key(namespace)
-        self.cache = MemoryCache(BLOCK)
+        self.cache = MemoryCache(block_bytes)
         self.link = AgentLink(target, namespace, config=config, deadline_ms=deadline_ms)
         self.figures = Figures()
         self._sums: dict[str, float] = {}
@@ -86,9 +95,8 @@ class SmallRank:
         self.link.close()
 
     def _new_staged(self) -> StagedCache:
-        staging = np.zeros((_STAGING_BLOCKS, BLOCK), np.uint8)
-        self.link.register(staging)
-        return StagedCache([self.cache], [[self.root]], staging)
+        new_memory = partial(new_shared_pages, _STAGING_BLOCKS // 2 * self.cache.block_bytes)
+        return StagedCache([self.cache], [[self.root]], self.link, new_memory)
 
 
 class SmallEngine:

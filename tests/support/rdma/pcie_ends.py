@@ -90,6 +90,11 @@ class End:
         self._memory[name] = np.zeros(nbytes + offset, np.uint8)[offset:]
         return self._register(name, access)
 
+    def adopt(self, name: str, memory: NDArray[np.uint8]) -> Place:
+        """The caller's memory."""
+        self._memory[name] = memory
+        return self._register(name, ALL_ACCESS)
+
     def borrow_with_hole(self, name: str, npages: int, hole: int) -> Place:
         """Pages of which one can be neither read nor written."""
         pages = mmap.mmap(-1, npages * mmap.PAGESIZE)

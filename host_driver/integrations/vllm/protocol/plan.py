@@ -48,6 +48,8 @@ class StepPlan:
 
     loads: list[BlockRun] = field(default_factory=list)
     """A request's runs are adjacent."""
+    has_unused_blocks: bool = False
+    """Whether no queued work reads or writes the loads' blocks, so that they need not wait."""
     saves: list[BlockRun] = field(default_factory=list)
     lacks: list[Lack] = field(default_factory=list)
     reset: int = 0

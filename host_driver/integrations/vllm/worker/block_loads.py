@@ -10,7 +10,7 @@ from host_driver.integrations.mover.jobs import Batch, Job, Wait
 from host_driver.integrations.mover.threads import Mover
 from host_driver.integrations.vllm.protocol.figures import Figures
 from host_driver.integrations.vllm.protocol.plan import BlockRun
-from host_driver.integrations.vllm.worker.staged_cache import StagedCache
+from host_driver.integrations.vllm.worker.staged_cache import Buffer, StagedCache
 from host_driver.results import RetrieveResult
 from kvlane.capsule import KeyArray, KeyStatus
 
@@ -42,6 +42,7 @@ class _RequestLoad(Job):
         ]
         self.batches = len(self._spans)
         self._run_keys: KeyArray
+        self._buffers: dict[int, Buffer] = {}
         self._has_gap = False
         self.loaded_blocks = 0
         self._uncounted_bytes = 0
@@ -55,18 +56,20 @@ class _RequestLoad(Job):
         parts = len(staged.roots[run.group])
         keys = self._run_keys[span.start * parts : span.stop * parts]
         part_bytes = staged.caches[run.group].block_bytes // parts
-        return Batch(keys, staged.rows(slot, len(keys), part_bytes))
+        self._buffers[slot] = buffer = staged.take()
+        return Batch(keys, buffer.rows(len(keys), part_bytes))
 
     def settle(self, batch: int, slot: int, result: RetrieveResult) -> bool:
+        staged, buffer = self._staged, self._buffers.pop(slot)
+        self._has_gap |= buffer.is_spoiled
         if self._has_gap:
             return False
-        staged = self._staged
         run, span = self._spans[batch]
         cache = staged.caches[run.group]
         from_gap = result.statuses.tobytes().lstrip(_OK)
         count = (len(result.statuses) - len(from_gap)) // len(staged.roots[run.group])
-        rows = staged.rows(slot, count, cache.block_bytes)
-        staged.keep_for(slot, cache.scatter(rows, run.block_ids[span.start : span.start + count]))
+        rows = buffer.rows(count, cache.block_bytes)
+        buffer.copy = cache.scatter(rows, run.block_ids[span.start : span.start + count])
         self.loaded_blocks += count
         self._uncounted_bytes += rows.nbytes
         self._has_gap = bool(from_gap)
@@ -101,8 +104,8 @@ class Loader:
         self._ended: dict[str, bool] = {}
         self._missing: set[int] = set()
 
-    def begin(self, runs: Iterable[BlockRun], ready: Wait) -> None:
-        """Queue loads, which start when ``ready`` returns."""
+    def begin(self, runs: Iterable[BlockRun], ready: Wait | None) -> None:
+        """Queue loads, which start when ``ready`` returns, or at once without it."""
         for request_id, of_request in groupby(runs, lambda run: run.request_id):
             load = _RequestLoad(self._staged, list(of_request), self._figures, self._report)
             self._loads[request_id] = load

@@ -20,6 +20,17 @@ from kvlane.errors import ConfigError
 _HEAD_AXIS = 1
 
 
+class Runs(NamedTuple):
+    """The runs of adjacent bytes that make up block 0, or some of its chunks."""
+
+    addresses: NDArray[np.int64]
+    strides: NDArray[np.int64]
+    """The distance in bytes to the next block's run."""
+    offsets: NDArray[np.int64]
+    """The place in the stored order."""
+    sizes: NDArray[np.int64]
+
+
 @dataclass(frozen=True, slots=True)
 class BlockMap:
     """A cache as one array of equal chunks, and the chunks that make up each block."""
@@ -37,6 +48,16 @@ class BlockMap:
     """Each layer's position within a block."""
     layer_starts: list[int]
     """The bytes before each position, and then those of the whole block."""
+
+    def runs_in(self, start: int, stop: int) -> Runs:
+        """Join those of a range of chunks that are neighbours in every block."""
+        firsts, strides, size = self.firsts[start:stop], self.strides[start:stop], self.chunk_bytes
+        is_first = np.append(True, (np.diff(firsts) != 1) | (np.diff(strides) != 0))
+        offsets = np.flatnonzero(is_first) * size
+        sizes = np.diff(offsets, append=len(firsts) * size)
+        return Runs(
+            self.address + firsts[is_first] * size, strides[is_first] * size, offsets, sizes
+        )
 
 
 class _Layer(NamedTuple):

@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable
 
 import numpy as np
+from numpy.typing import NDArray
 
 from host_driver.integrations.agent_link import unbroken
 from host_driver.integrations.mover.jobs import Batch, Job, Wait
@@ -13,7 +14,7 @@ from host_driver.integrations.mover.threads import Mover
 from host_driver.integrations.nonfinite import NonfiniteDrops, NonfiniteRequests
 from host_driver.integrations.vllm.protocol.figures import Figures
 from host_driver.integrations.vllm.protocol.plan import BlockRun
-from host_driver.integrations.vllm.worker.staged_cache import StagedCache
+from host_driver.integrations.vllm.worker.staged_cache import Buffer, StagedCache
 from host_driver.results import StoreResult
 from kvlane.capsule import KeyArray
 
@@ -37,12 +38,14 @@ class _RunSave(Job):
         self._parts = len(staged.roots[run.group])
         self._spans = list(staged.spans(run.group, len(run.names), self._cache.block_bytes))
         self._keys: KeyArray
+        self._gathered = deque[tuple[Buffer, NDArray[np.bool_]]]()
+        """The batches that the device copies ahead, each with its marks of NaN or infinity."""
         self._saved_blocks = 0
         self.batches = len(self._spans)
         self.nbytes = len(run.names) * self._cache.block_bytes
         self.request, self.terms = run.request_id, run.terms
 
-    def open(self, batch: int, slot: int) -> Batch | None:
+    def open(self, batch: int, slot: int) -> Batch | None:  # noqa: ARG002
         run = self._run
         span = self._spans[batch]
         if run.request_id in self._nonfinite:
@@ -50,10 +53,11 @@ class _RunSave(Job):
             return None
         if batch == 0:
             self._keys = self._staged.keys(run.group, run.names)
-        rows = self._staged.rows(slot, span.stop - span.start, self._cache.block_bytes)
-        marks = np.zeros(len(rows), np.bool_)
-        self._staged.keep_for(slot, self._cache.gather(run.block_ids[span], rows, marks))
-        self._staged.wait_for(slot)
+        for ahead in self._spans[batch + len(self._gathered) : batch + 2]:
+            self._gather(ahead)
+        buffer, marks = self._gathered.popleft()
+        buffer.wait()
+        rows = buffer.rows(len(marks), self._cache.block_bytes)
         if marks.any():
             rows = rows[: unbroken(~marks)]
             span = slice(span.start, span.start + len(rows))
@@ -68,8 +72,18 @@ class _RunSave(Job):
         self._saved_blocks += int(result.ok.reshape(-1, self._parts).all(axis=1).sum())
         return True
 
+    def drain(self) -> None:
+        for buffer, _ in self._gathered:
+            buffer.wait()
+
     def end(self) -> None:
         self._report(self._run, self._saved_blocks, self._nonfinite_blocks)
+
+    def _gather(self, span: slice) -> None:
+        buffer, marks = self._staged.take(), np.zeros(span.stop - span.start, np.bool_)
+        rows = buffer.rows(len(marks), self._cache.block_bytes)
+        buffer.copy = self._cache.gather(self._run.block_ids[span], rows, marks)
+        self._gathered.append((buffer, marks))
 
 
 class Saver:

@@ -18,7 +18,7 @@ from host_driver.integrations.mover.jobs import Batch, Job, Wait
 from host_driver.integrations.mover.threads import Mover
 from host_driver.integrations.vllm.protocol.figures import Figures
 from host_driver.integrations.vllm.protocol.plan import BlockRun
-from host_driver.integrations.vllm.worker.staged_cache import StagedCache
+from host_driver.integrations.vllm.worker.staged_cache import Buffer, StagedCache
 from host_driver.regions.block_kernels import crc_blocks
 from host_driver.results import RetrieveResult
 from kvlane.capsule import KeyArray
@@ -69,28 +69,31 @@ class _StepLoad(Job):
         self.batches = len(self._spans)
         self._settled = 0
         self._keys: KeyArray
+        self._buffers: dict[int, Buffer] = {}
         self._last_copy: Wait | None = None
 
     def open(self, batch: int, slot: int) -> Batch:
         if batch == 0:
             self._keys = self._staged.keys(0, [name for run in self.runs for name in run.names])
         part, span = self._spans[batch]
+        self._buffers[slot] = self._staged.take()
         return Batch(self._keys[span], self._rows(batch, slot), self._layers.starts[part.start])
 
     def settle(self, batch: int, slot: int, result: RetrieveResult) -> bool:
         part, span = self._spans[batch]
-        rows = self._rows(batch, slot)
+        rows, buffer = self._rows(batch, slot), self._buffers[slot]
         if part.start == 0:
             self._stored_sums[span] = result.checksums
         if self._layers.verifies:
             addresses = rows.ctypes.data + rows.shape[1] * np.arange(len(rows))
             crc_blocks(addresses, np.full(len(rows), rows.shape[1], np.int64), self._sums[span])
         self.is_whole[span] &= result.ok & (result.checksums == self._stored_sums[span])
+        self.is_whole[span] &= not buffer.is_spoiled
         # Slices stay in pinned memory, whereas a mask would copy the rows out of it.
         for came in _true_spans(self.is_whole[span]):
             block_ids = self.block_ids[span][came].tolist()
             self._last_copy = self._staged.caches[0].scatter(rows[came], block_ids, part.start)
-            self._staged.keep_for(slot, self._last_copy)
+            buffer.copy = self._last_copy
         self._settled += 1
         if span.stop == len(self.block_ids) and self._settled < self.batches:
             self._announce(part, self._last_copy)
@@ -111,7 +114,7 @@ class _StepLoad(Job):
 
     def _rows(self, batch: int, slot: int) -> NDArray[np.uint8]:
         part, span = self._spans[batch]
-        return self._staged.rows(slot, span.stop - span.start, self._bytes_of(part))
+        return self._buffers[slot].rows(span.stop - span.start, self._bytes_of(part))
 
 
 class LayerLoader:
@@ -133,7 +136,7 @@ class LayerLoader:
         """For each layer that has left the network, the device's copy if that may still run."""
         self._missing: set[int] = set()
 
-    def begin(self, runs: Iterable[BlockRun], ready: Wait) -> None:
+    def begin(self, runs: Iterable[BlockRun], ready: Wait | None) -> None:
         """Queue a step's loads, which start when ``ready`` returns. Wait for the silent layers."""
         listed = list(runs)
         parts = self._parts(sum(len(run.names) for run in listed))

@@ -6,27 +6,20 @@ spans them all, so that a batch of blocks is one gather in any layout.
 
 from __future__ import annotations
 
-import math
-import threading
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
 from host_driver.integrations.mover.jobs import Wait
-from host_driver.integrations.nonfinite import FloatLayout, Page, Span, float_type, page_of
+from host_driver.integrations.nonfinite import FloatLayout, Page, float_type, page_of
 from host_driver.integrations.vllm.worker.block_map import BlockMap, map_blocks
-from host_driver.integrations.vllm.worker.device_waits import sleeping_wait
-
-_WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
-"""Types by their size. A device's kernels move one element in each thread."""
+from host_driver.integrations.vllm.worker.device_copies import DeviceCopies, chunks_of
+from kvlane.transport.shared_pages import new_shared_pages
 
 Marks = NDArray[np.bool_]
 """A flag for each block."""
-
-_this_thread = threading.local()
 
 
 class PagedCache:
@@ -59,25 +52,20 @@ class PagedCache:
         self.device = self._tensors[0].device
         self._num_blocks, self._chunk_bytes = num_blocks, blocks.chunk_bytes
         floats = _floats_of(layers, blocks, heads, pages)
-        self._chunks: _CpuChunks | _DeviceChunks
+        self._copies: _CpuCopies | DeviceCopies
         if self.device.type == "cpu":
-            self._chunks = _CpuChunks(blocks, floats)
+            self._copies = _CpuCopies(blocks, floats)
         else:
-            self._chunks = _DeviceChunks(blocks, floats, self.device)
+            self._copies = DeviceCopies(blocks, floats, self.device)
 
     def new_staging(self, num_bytes: int) -> NDArray[np.uint8]:
         """Memory for as many whole blocks as ``num_bytes`` holds, and one at least."""
         rows = max(num_bytes // self.block_bytes, 1)
-        pinned = self.device.type != "cpu"
-        staging = torch.zeros((rows, self.block_bytes), dtype=torch.uint8, pin_memory=pinned)
-        array: NDArray[np.uint8] = staging.numpy()
-        return array
+        return self._copies.new_staging(rows * self.block_bytes).reshape(rows, -1)
 
     def written(self) -> Wait:
         """Return a function that waits, in any thread, for this thread's pending writes."""
-        if self.device.type == "cpu":
-            return lambda: None  # a CPU has no pending writes
-        return _end_of(torch.accelerator.current_stream(self.device))
+        return self._copies.written()
 
     def gather(
         self, block_ids: Sequence[int], rows: NDArray[np.uint8], nonfinite: Marks | None = None
@@ -88,7 +76,7 @@ class PagedCache:
         """
         if not len(block_ids):
             return None
-        return self._chunks.gather(self._checked(block_ids), rows, nonfinite)
+        return self._copies.gather(self._checked(block_ids), rows, nonfinite)
 
     def scatter(
         self, rows: NDArray[np.uint8], block_ids: Sequence[int], first_layer: int = 0
@@ -98,7 +86,7 @@ class PagedCache:
             return None
         first = self.layer_starts[first_layer] // self._chunk_bytes
         part = slice(first, first + rows.shape[1] // self._chunk_bytes)
-        return self._chunks.scatter(rows, self._checked(block_ids), part)
+        return self._copies.scatter(rows, self._checked(block_ids), part)
 
     def _checked(self, block_ids: Sequence[int]) -> NDArray[np.int64]:
         """Return the ids as a column. An id beyond the cache would name another layer's bytes."""
@@ -107,13 +95,19 @@ class PagedCache:
         return np.array(block_ids, np.int64).reshape(-1, 1)
 
 
-class _CpuChunks:
+class _CpuCopies:
     """Copies with numpy, because torch's thread pools would take cores from the model."""
 
     def __init__(self, blocks: BlockMap, floats: FloatLayout) -> None:
         self._floats = floats
-        self._chunks = _chunks_of(blocks, torch.device("cpu"), torch.uint8).numpy()
+        self._chunks = chunks_of(blocks, torch.device("cpu"), torch.uint8).numpy()
         self._firsts, self._strides = blocks.firsts, blocks.strides
+
+    def new_staging(self, nbytes: int) -> NDArray[np.uint8]:
+        return new_shared_pages(nbytes)
+
+    def written(self) -> Wait:
+        return lambda: None  # a CPU has no pending writes
 
     def gather(
         self, block_ids: NDArray[np.int64], rows: NDArray[np.uint8], nonfinite: Marks | None
@@ -129,58 +123,6 @@ class _CpuChunks:
         self._chunks[index] = rows.reshape(*index.shape, -1)
 
 
-class _DeviceChunks:
-    """Moves a batch with one kernel and one transfer, and never waits for the device.
-
-    The test for NaN follows in the same stream, so one wait serves both.
-
-    torch reuses freed memory at once within the stream that allocated it. So each tensor is
-    allocated and used in the calling thread's own stream only.
-    """
-
-    def __init__(self, blocks: BlockMap, floats: FloatLayout, device: torch.device) -> None:
-        self._device, self._spans = device, floats.aligned_spans
-        self._word = _WORDS[math.gcd(max(_WORDS), blocks.chunk_bytes, blocks.address)]
-        self._chunks = _chunks_of(blocks, device, self._word)
-        self._map = _pinned(np.stack([blocks.firsts, blocks.strides]))
-        self._of_thread = threading.local()
-
-    def gather(
-        self, block_ids: NDArray[np.int64], rows: NDArray[np.uint8], nonfinite: Marks | None
-    ) -> Wait:
-        with _own_stream(self._device) as stream:
-            batch = self._chunks.index_select(0, self._index(block_ids, slice(None)))
-            batch = batch.view(torch.uint8).view(rows.shape)
-            torch.from_numpy(rows).copy_(batch, non_blocking=True)
-            if nonfinite is None:
-                return _end_of(stream)
-            exponents = [_highest_exponents(batch, span) for span in self._spans]
-            copied = _end_of(stream)
-
-        def wait() -> None:
-            copied()
-            for span, highest in zip(self._spans, exponents, strict=True):
-                nonfinite[highest.numpy() == span.type.mask] = True
-
-        return wait
-
-    def scatter(self, rows: NDArray[np.uint8], block_ids: NDArray[np.int64], part: slice) -> Wait:
-        with _own_stream(self._device) as stream:
-            index = self._index(block_ids, part)
-            batch = torch.from_numpy(rows).to(self._device, non_blocking=True)
-            self._chunks.index_copy_(0, index, batch.view(self._word).view(len(index), -1))
-            return _end_of(stream)
-
-    def _index(self, block_ids: NDArray[np.int64], part: slice) -> torch.Tensor:
-        """Compute the numbers of the chunks on the device, where there may be a million."""
-        if not hasattr(self._of_thread, "map"):
-            # Not at the start: vLLM's sleep discards whatever is allocated along with the cache.
-            self._of_thread.map = self._map.to(self._device, non_blocking=True)
-        firsts, strides = self._of_thread.map[:, part]
-        ids = _pinned(block_ids).to(self._device, non_blocking=True)
-        return torch.addcmul(firsts, ids, strides).view(-1)
-
-
 def _floats_of(
     layers: Mapping[str, torch.Tensor],
     blocks: BlockMap,
@@ -194,64 +136,3 @@ def _floats_of(
         whole = page_of(float_type(layers[name].dtype), (starts[at + 1] - starts[at]) // heads)
         of_head += pages[name] if pages else [whole]
     return FloatLayout(of_head * heads)
-
-
-def _highest_exponents(batch: torch.Tensor, span: Span) -> torch.Tensor:
-    """Queue the test of a span, which overwrites it. The result has a number for each row.
-
-    That is the type's mask if a value is not finite. Integers serve each type, FP8 too.
-    """
-    kind, size = span.type, span.type.nbytes
-    shape = len(batch), span.pages, span.runs, span.run_bytes // size
-    strides = [each // size for each in (batch.shape[1], span.page_stride, span.run_stride, size)]
-    values = batch.view(_WORDS[size]).as_strided(shape, strides, span.start // size)
-    if kind.pattern == kind.mask:
-        values.bitwise_and_(kind.mask)
-    else:
-        values.bitwise_xor_(kind.mask ^ kind.pattern)
-    highest = torch.empty(len(batch), dtype=values.dtype, pin_memory=True)
-    return highest.copy_(values.amax((1, 2, 3)), non_blocking=True)
-
-
-def _pinned(numbers: NDArray[np.int64]) -> torch.Tensor:
-    """Copy numbers into pinned memory, which torch keeps until its transfers have ended."""
-    pinned = torch.empty(numbers.shape, dtype=torch.int64, pin_memory=True)
-    pinned.numpy()[:] = numbers
-    return pinned
-
-
-def _chunks_of(blocks: BlockMap, device: torch.device, word: torch.dtype) -> torch.Tensor:
-    """View the addresses of all layers as a row for each chunk. The view owns no memory."""
-    nbytes = blocks.num_chunks * blocks.chunk_bytes
-    # torch has no public way to span several storages. Its own compiler uses this one.
-    storage = torch._C._construct_storage_from_data_pointer(blocks.address, device, nbytes)
-    # vLLM may call in inference mode, whose tensors no other thread could change.
-    with torch.inference_mode(False):
-        return torch.empty(0, dtype=word, device=device).set_(storage).view(blocks.num_chunks, -1)
-
-
-@contextmanager
-def _own_stream(device: torch.device) -> Iterator[torch.Stream]:
-    """Queue work in a stream that only this thread uses, so that it overlaps with the model's."""
-    _select(device)
-    streams = vars(_this_thread)
-    if (stream := streams.get(str(device))) is None:
-        stream = streams[str(device)] = torch.Stream(device)
-    with stream:
-        yield stream
-
-
-def _end_of(stream: torch.Stream) -> Wait:
-    """Return a function that waits, in any thread, for the work that the stream has now."""
-    device, sleep = stream.device, sleeping_wait(stream)
-
-    def wait() -> None:
-        _select(device)
-        sleep()
-
-    return wait
-
-
-def _select(device: torch.device) -> None:
-    """A new thread starts on device 0, where any call would cost a context of its own."""
-    torch.accelerator.set_device_index(device.index)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 from host_driver.integrations.agent_link import AgentLink
@@ -16,7 +17,7 @@ from host_driver.integrations.vllm.protocol.shards import shard_roots
 from host_driver.integrations.vllm.worker.block_loads import Loader
 from host_driver.integrations.vllm.worker.block_saves import Saver
 from host_driver.integrations.vllm.worker.layer_loads import LayerLoader, Layers
-from host_driver.integrations.vllm.worker.staged_cache import StagedCache
+from host_driver.integrations.vllm.worker.staged_cache import BUFFERS, StagedCache
 from kvlane.capsule import Mark
 
 if TYPE_CHECKING:
@@ -39,16 +40,12 @@ class WorkerSide:
         self._link, self._written = link, caches[0].written
         self.figures = Figures()
         self._generation = Generation()
-
-        def new_staged() -> StagedCache:
-            widest = max(caches, key=lambda cache: cache.block_bytes)
-            staging = widest.new_staging(settings.staging_bytes)
-            link.register(staging)
-            return StagedCache(caches, by_group, staging)
-
+        widest = max(caches, key=lambda cache: cache.block_bytes)
+        new_memory = partial(widest.new_staging, settings.staging_bytes // BUFFERS)
+        new_staged = partial(StagedCache, caches, by_group, link, new_memory)
         loading = new_staged()
         self._keys = loading.keys
-        self._mover = Mover([link], loading.slots)
+        self._mover = Mover([link])
         self.loads: Loader | LayerLoader
         if settings.by_layer:
             verifies = settings.driver.verify_checksums
@@ -76,8 +73,7 @@ class WorkerSide:
     def begin_loads(self, plan: StepPlan) -> None:
         """Start the plan's loads in the background, and stop those of aborted requests."""
         if plan.loads:
-            # The engine may clear blocks before it gives them to a request.
-            self.loads.begin(plan.loads, self._written())
+            self.loads.begin(plan.loads, None if plan.has_unused_blocks else self._written())
         for request_id in plan.aborted:
             self.loads.cancel(request_id)
 

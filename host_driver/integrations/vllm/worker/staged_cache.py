@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol
 
 import numpy as np
@@ -12,6 +13,9 @@ from host_driver.integrations.key_batches import keys_by_root
 from host_driver.integrations.mover.jobs import MOST_BATCH_KEYS, SLOTS_PER_LINK, Wait
 from kvlane.capsule import KeyArray
 from kvlane.limits import KEY_BYTES
+from kvlane.transport.shared_pages import shared_pages_at
+
+BUFFERS = 2 * SLOTS_PER_LINK
 
 
 class Cache(Protocol):
@@ -33,20 +37,58 @@ class Cache(Protocol):
         """Copy rows into blocks, or into some layers of them. Return a wait like ``gather``."""
 
 
+class Buffer:
+    """Registered memory that the network and the device use in turn."""
+
+    def __init__(self, memory: NDArray[np.uint8]) -> None:
+        self.memory = memory.reshape(-1)
+        self.copy: Wait | None = None
+        """The device's last copy from or into it. Its end is that of all earlier ones too."""
+        self._pages = shared_pages_at(memory.ctypes.data)
+
+    @property
+    def is_spoiled(self) -> bool:
+        """Whether a stopped agent may still write into it."""
+        return self._pages is not None and self._pages.is_spoiled
+
+    def rows(self, count: int, row_bytes: int) -> NDArray[np.uint8]:
+        """View its beginning as rows."""
+        return self.memory[: count * row_bytes].reshape(count, row_bytes)
+
+    def wait(self) -> None:
+        """Wait until the device has ended its copy."""
+        if copy := self.copy:
+            self.copy = None
+            copy()
+
+
+class Registry(Protocol):
+    """The part of ``AgentLink`` that gives the agent access to memory."""
+
+    def register(self, memory: NDArray[np.uint8]) -> None:
+        """Give access."""
+
+    def free(self, memory: NDArray[np.uint8]) -> None:
+        """End the access."""
+
+
 class StagedCache:
-    """Has a buffer for each of the mover's slots, which the network and the device use in turn."""
+    """Hands its buffers out in turn. The device copies half of them while the wire has the rest."""
 
     def __init__(
-        self, caches: Sequence[Cache], roots: Sequence[Sequence[bytes]], staging: NDArray[np.uint8]
+        self,
+        caches: Sequence[Cache],
+        roots: Sequence[Sequence[bytes]],
+        link: Registry,
+        new_memory: Callable[[], NDArray[np.uint8]],
     ) -> None:
-        """The rows of ``staging`` hold a block of any group. A single row is a single slot."""
+        """``new_memory`` returns the memory of one buffer, which holds a block of any group."""
         self.caches = caches
         """One for each group."""
         self.roots = roots
         """For each group, the root keys of the equal parts in which this rank stores a block."""
-        self.slots = min(len(staging), SLOTS_PER_LINK)
-        self._buffers = staging[: len(staging) - len(staging) % self.slots].reshape(self.slots, -1)
-        self._copies: list[Wait | None] = [None] * self.slots
+        self._link, self._new_memory = link, new_memory
+        self._buffers = deque(self._new_buffer() for _ in range(BUFFERS))
 
     def keys(self, group: int, names: Sequence[bytes]) -> KeyArray:
         """Return the keys of this rank's parts of blocks, block by block."""
@@ -55,25 +97,26 @@ class StagedCache:
 
     def spans(self, group: int, count: int, row_bytes: int) -> Iterator[slice]:
         """Cut ``count`` rows into batches."""
-        most = min(self._buffers.shape[1] // row_bytes, MOST_BATCH_KEYS // len(self.roots[group]))
+        fitting = len(self._buffers[0].memory) // row_bytes
+        most = min(fitting, MOST_BATCH_KEYS // len(self.roots[group]))
         return (slice(start, min(start + most, count)) for start in range(0, count, most))
 
-    def rows(self, slot: int, count: int, row_bytes: int) -> NDArray[np.uint8]:
-        """Return a slot's buffer, once the device has ended its copy."""
-        self.wait_for(slot)
-        return self._buffers[slot, : count * row_bytes].reshape(count, row_bytes)
-
-    def keep_for(self, slot: int, copy: Wait | None) -> None:
-        """Keep a buffer from reuse until ``copy`` has ended, and so all copies before it."""
-        self._copies[slot] = copy
-
-    def wait_for(self, slot: int) -> None:
-        """Wait until the device has ended its copy of a buffer."""
-        if copy := self._copies[slot]:
-            self._copies[slot] = None
-            copy()
+    def take(self) -> Buffer:
+        """Return the buffer that was taken longest ago, once the device has ended its copy."""
+        oldest = self._buffers[0]
+        oldest.wait()
+        if oldest.is_spoiled:
+            self._buffers[0] = self._new_buffer()
+            self._link.free(oldest.memory)
+        self._buffers.rotate(-1)
+        return self._buffers[-1]
 
     def wait_for_all(self) -> None:
         """Wait until the device has ended all copies."""
-        for slot in range(self.slots):
-            self.wait_for(slot)
+        for buffer in self._buffers:
+            buffer.wait()
+
+    def _new_buffer(self) -> Buffer:
+        buffer = Buffer(self._new_memory())
+        self._link.register(buffer.memory)
+        return buffer

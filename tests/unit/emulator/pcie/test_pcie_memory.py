@@ -13,12 +13,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from emulator.pcie import layout, mapping
+from emulator.pcie import layout
 from emulator.pcie.device import PcieDevice
 from emulator.pcie.layout import MAP_CAPACITY
-from emulator.pcie.mapping import HUGE_PAGE_BYTES
 from kvlane.base.system import descriptors
 from kvlane.errors import CapacityError
+from kvlane.transport import shared_memory as mapping
+from kvlane.transport.shared_memory import HUGE_PAGE_BYTES
 from kvlane.transport.verbs.enums import AccessFlags, WcStatus, WrOpcode
 from kvlane.transport.verbs.protocols import Device
 from tests.support.rdma.pcie_ends import End, Place, not_permitted

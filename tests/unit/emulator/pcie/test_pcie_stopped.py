@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 import threading
 import weakref
 from collections.abc import Iterator
@@ -12,10 +13,11 @@ import numpy as np
 import pytest
 
 from emulator.backend import open_device
-from emulator.pcie import mapping
 from emulator.pcie.device import PcieDevice
 from emulator.pcie.layout import CHANNEL_ACTIVE
 from kvlane.kernels.jit import JIT_ENABLED
+from kvlane.transport import shared_memory as mapping
+from kvlane.transport.shared_pages import new_shared_pages, shared_pages_at
 from kvlane.transport.verbs.enums import QpState, WcStatus, WrOpcode
 from tests.support.rdma.pcie_ends import End, EndProcess, cannot_be_reached, cannot_reach, joined
 from tests.support.waiting import wait_until
@@ -217,6 +219,30 @@ def test_a_stopped_peer_loses_revocable_memory(
     assert (revocable.memory("target") == 7).all()
     assert not np.frombuffer(peer.call("content", "local"), np.uint8).any()
     assert peer.call("warnings") == []
+
+
+@pytest.mark.hard
+@pytest.mark.slow
+@pytest.mark.parametrize("closed", ["queue pair", "region"])
+@pytest.mark.parametrize("opcode", [WrOpcode.RDMA_WRITE, WrOpcode.RDMA_READ])
+def test_a_stopped_peer_spoils_shared_pages_and_they_stay_in_place(
+    revocable: End, peer: EndProcess, opcode: WrOpcode, closed: str
+) -> None:
+    memory = new_shared_pages(_NBYTES)
+    pages, target = shared_pages_at(memory.ctypes.data), revocable.adopt("target", memory)
+    assert revocable.device.moves_alone
+    connect(revocable, peer, 0)
+    peer.start("copy_for_ever", 0, peer.call("alloc", "local", _NBYTES), target, opcode)
+    stop_when_active(revocable, peer)
+    assert not pages.is_spoiled
+    if closed == "region":
+        revocable.deregister("target")
+    else:
+        revocable.close_qp(0)
+    assert pages.is_spoiled
+    drive_until_failed(revocable, peer)
+    memory[:4] = 7
+    assert os.pread(pages.file.fd, 4, 0) == bytes([7] * 4), "a GPU would see other pages"
 
 
 @pytest.mark.slow

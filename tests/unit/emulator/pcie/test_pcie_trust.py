@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from emulator.pcie.control_socket import ControlSocket
-from emulator.pcie.mapping import map_of_peer
 from emulator.pcie.messages import Message, MessageKind
 from kvlane.base.system import descriptors
 from kvlane.errors import ProtocolError, VerbsError
+from kvlane.transport.shared_memory import map_of_peer
 
 _SHRINK, _BOTH = descriptors.F_SEAL_SHRINK, descriptors.F_SEAL_SHRINK | descriptors.F_SEAL_GROW
 

@@ -112,7 +112,8 @@ def test_the_connector_drops_a_request_from_its_first_nan_on(spoiled):
     cache, link, figures = MemoryCache(64), SendingLink(), Figures()
     cache.nonfinite_ids = {spoiled}
     mover = Mover([link])
-    saver = Saver(mover, StagedCache([cache], [[bytes(32)]], np.zeros((4, 64), np.uint8)), figures)
+    staged = StagedCache([cache], [[bytes(32)]], link, lambda: np.zeros(128, np.uint8))
+    saver = Saver(mover, staged, figures)
     runs = ("a", range(7)), ("b", range(10, 13)), ("a", range(7, 10))
     for ticket, (request, ids) in enumerate(runs):
         run = BlockRun(request, [b"%d" % n for n in ids], list(ids), ticket=ticket)

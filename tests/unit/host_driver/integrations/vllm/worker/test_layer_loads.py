@@ -10,12 +10,13 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
+from host_driver.integrations.mover.jobs import SLOTS_PER_LINK
 from host_driver.integrations.mover.threads import Mover
 from host_driver.integrations.vllm.protocol.figures import Figures
 from host_driver.integrations.vllm.protocol.plan import BlockRun
 from host_driver.integrations.vllm.worker import layer_loads
 from host_driver.integrations.vllm.worker.layer_loads import LayerLoader, Layers
-from host_driver.integrations.vllm.worker.staged_cache import StagedCache
+from host_driver.integrations.vllm.worker.staged_cache import BUFFERS, StagedCache
 from kvlane.keys import adopted_key
 from tests.support.engines.memory_cache import MemoryCache
 from tests.support.engines.sending_link import SendingLink
@@ -43,15 +44,15 @@ class LayeredLink(SendingLink):
 
 
 class Room:
-    """Cache and agent; the staging holds one block, or a layer of four. The model has run."""
+    """Cache and agent; a buffer holds one block, or a layer of four. The model has run."""
 
     def __init__(self, *, verifies: bool = False, silent: str = "") -> None:
         self.cache, self.link = MemoryCache(BLOCK_BYTES, LAYERS), LayeredLink()
         self.figures, self.now_s = Figures(), 0.0
         link: Any = self.link
-        self.staging = staging = np.zeros((1, BLOCK_BYTES), np.uint8)
-        staged = StagedCache([self.cache], [[ROOT]], staging)
-        self.mover = Mover([link], staged.slots, lambda: self.now_s)
+        self.staging = np.zeros((BUFFERS, BLOCK_BYTES), np.uint8)
+        staged = StagedCache([self.cache], [[ROOT]], link, iter(self.staging).__next__)
+        self.mover = Mover([link], lambda: self.now_s)
         layers = Layers(NAMES, self.cache.layer_starts, verifies)
         self.loader = LayerLoader(self.mover, staged, self.figures, link, layers)
         for name in NAMES.keys() - {silent}:
@@ -214,7 +215,7 @@ def test_an_agent_without_progress_is_given_up(room: Room) -> None:
     room.begin()
     assert room.loader.take_missing() == set(range(10, 16))
     # Not even the second half of the first layer, which is longer than the staging.
-    assert room.link.offsets == [0]
+    assert room.link.offsets == [0] * SLOTS_PER_LINK
 
 
 def test_a_long_step_and_a_long_load_use_up_no_deadline(room: Room) -> None:

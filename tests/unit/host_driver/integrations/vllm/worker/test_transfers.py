@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -16,6 +17,7 @@ from host_driver.integrations.vllm.worker.block_loads import Loader
 from host_driver.integrations.vllm.worker.block_saves import Saver
 from host_driver.integrations.vllm.worker.staged_cache import StagedCache
 from kvlane.errors import ConfigError
+from kvlane.transport.shared_pages import new_shared_pages, shared_pages_at
 from tests.support.engines.memory_cache import MemoryCache
 from tests.support.engines.sending_link import SendingLink, failed
 from tests.support.engines.small_engine import nothing
@@ -27,7 +29,7 @@ ROOT = b"r" * 32
 
 
 class Room:
-    """Cache, agent, and both ways between them; each staging has two buffers of two blocks."""
+    """Cache, agent, and both ways between them; each buffer holds two blocks."""
 
     def __init__(self) -> None:
         self.now_s, self.roots = 0.0, [ROOT]
@@ -39,7 +41,8 @@ class Room:
         self.may_answer.set()
 
     def _staged(self) -> StagedCache:
-        return StagedCache([self.cache], [self.roots], np.zeros((4, BLOCK_BYTES), np.uint8))
+        new_memory = partial(new_shared_pages, 2 * BLOCK_BYTES)
+        return StagedCache([self.cache], [self.roots], self.link, new_memory)
 
     def end_saves(self) -> None:
         """An empty run reports its ticket after all earlier saves."""
@@ -101,6 +104,25 @@ def test_all_behind_a_gap_is_missing(room: Room) -> None:
     position = [key == gone for key in room.link.stored].index(True)
     del room.link.stored[gone]
     assert room.load(run, 11, 12, 13, 14, 15) == set(range(11 + position, 16))
+
+
+def test_a_spoiled_buffer_gives_no_block_and_is_never_used_again(room: Room) -> None:
+    run = room.save(1, 2, 3, 4, 5)
+    room.end_saves()
+    retrieve, spoiled, used = room.link.retrieve, [], set()
+
+    def spoil_the_second(keys: list[bytes], rows: Any, offset: int) -> Any:
+        assert not spoiled or not np.shares_memory(rows, spoiled[0])
+        used.add(rows.ctypes.data)
+        if len(used) == 2:
+            shared_pages_at(rows.ctypes.data).is_spoiled = True
+            spoiled.append(rows)
+        return retrieve(keys, rows, offset)
+
+    room.link.retrieve = spoil_the_second  # type: ignore[method-assign]
+    assert room.load(run, 11, 12, 13, 14, 15) == {13, 14, 15}
+    for _ in range(3):
+        assert room.load(run, 11, 12, 13, 14, 15) == set()
 
 
 def test_a_load_ends_without_an_agent(room: Room) -> None:
