@@ -16,6 +16,7 @@ import subprocess
 import sys
 import tempfile
 from dataclasses import asdict, dataclass, field
+from itertools import product
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -25,7 +26,8 @@ from rich.table import Table
 from emulator.ibverbs.libraries import loader_variables
 from kvlane.errors import KvlaneError
 from kvlane.kernels.jit.folder import child_environment
-from kvlane_tools.bench.ceiling import instruments
+from kvlane_tools.bench.ceiling import instruments, rank
+from kvlane_tools.bench.ceiling.rank import RankCeiling
 from kvlane_tools.bench.ceiling.scene import FRESH, GIL, MATCHED, RETRIEVE, STORE, Scene
 from kvlane_tools.bench.report import FailedBench, markdown_table
 from kvlane_tools.bench.rounds import Progress
@@ -36,6 +38,7 @@ NAME = "ceiling"
 MEMORY, SSD, ENCRYPTED, BOTH = PATHS = "memory", "SSD", "encrypted", "encrypted SSD"
 COMMAND_BLOCKS = {64 << 10: 16, 2 << 20: 4}
 """The blocks of one command, by their size."""
+RANK_TRANSPORTS, RANK_BLOCK_BYTES = ("shm", "tcp"), (64 << 10, 2 << 20, 16 << 20)
 _MIB = 1 << 20
 _HEADS = (
     "path",
@@ -56,6 +59,9 @@ _LEGEND = (
     "bound for any number of these cores, and no measurement of a card.",
     "The SSD tier is full unless the row says fresh. A STORE on a full tier includes one later "
     "read of a quarter of the blocks.",
+    f"A rank is the worker of vLLM's connector, with a device whose copies are free, and with "
+    f"{rank.THREADS} threads at each end. Its last three figures are the GB/s that the busiest "
+    "thread of each end and the engine's GIL would allow.",
 )
 
 
@@ -74,6 +80,8 @@ class Size:
     """As tiers of 32 GiB and more have them, with room for headers; 0 leaves it to the agent."""
     directories: int = 1
     """They share ``tier_bytes``."""
+    prompt_bytes: int = 512 * _MIB
+    """The size of a rank's load or save."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +114,7 @@ class Ceilings:
 
     rows: list[Ceiling] = field(default_factory=list)
     failed: list[FailedBench] = field(default_factory=list)
+    ranks: list[RankCeiling] = field(default_factory=list)
 
     def as_json(self) -> str:
         """Format as one JSON object."""
@@ -113,16 +122,20 @@ class Ceilings:
 
     def as_text(self) -> str:
         """Format for a terminal."""
-        table = Table(*_HEADS, box=None, pad_edge=False)
-        for row in self.rows:
-            table.add_row(*map(cell, row.cells()))
-        return terminal_text(table, *map(cell, self._remarks()), width=terminal_columns())
+        tables = []
+        for heads, rows in self._tables():
+            tables.append(table := Table(*heads, box=None, pad_edge=False))
+            for row in rows:
+                table.add_row(*map(cell, row))
+        return terminal_text(*tables, *map(cell, self._remarks()), width=terminal_columns())
 
     def as_markdown(self) -> str:
-        """Format as a Markdown table."""
-        return "\n".join(
-            (markdown_table(_HEADS, [*map(Ceiling.cells, self.rows)]), *self._remarks())
-        )
+        """Format as Markdown tables."""
+        return "\n".join((*(markdown_table(*each) for each in self._tables()), *self._remarks()))
+
+    def _tables(self) -> list[tuple[tuple[str, ...], list[tuple[str, ...]]]]:
+        of_agent, of_rank = [*map(Ceiling.cells, self.rows)], [*map(_rank_cells, self.ranks)]
+        return [(_HEADS, of_agent), *([(rank.HEADS, of_rank)] if of_rank else [])]
 
     def _remarks(self) -> list[str]:
         failures = [f"{each.name} failed: {each.reason}" for each in self.failed]
@@ -133,6 +146,11 @@ class Ceilings:
             if row.dropped_blocks
         ]
         return [*failures, *drops, *_LEGEND]
+
+
+def _rank_cells(row: RankCeiling) -> tuple[str, ...]:
+    rates = (f"{each:,.1f}" for each in (row.here, row.engine_thread, row.gil, row.agent_thread))
+    return row.transport, row.work, _size_text(row.block_bytes), *rates
 
 
 def _size_text(nbytes: int) -> str:
@@ -206,10 +224,25 @@ def _ceiling(path: str, block_bytes: int, row: dict[str, Any]) -> Ceiling:
     )
 
 
+def _metered_environment() -> dict[str, str]:
+    environment = child_environment()
+    return environment | loader_variables([instruments.library_path()], environment)
+
+
+def measure_rank(transport: str, block_bytes: int, rounds: int, size: Size) -> Ceilings:
+    """Measure a rank's saves and loads, in a process of their own."""
+    told = json.dumps([transport, block_bytes, size.prompt_bytes, rounds])
+    try:
+        rows = json.loads(_output_of(rank.__name__, [told], _metered_environment()))
+    except KvlaneError as error:
+        name = f"rank {transport} {_size_text(block_bytes)}"
+        return Ceilings(failed=[FailedBench(name, str(error))])
+    return Ceilings(ranks=[RankCeiling(**row) for row in rows])
+
+
 def measure(path: str, block_bytes: int, rounds: int, size: Size) -> Ceilings:
     """Measure RETRIEVE and STORE on one path, in a process of their own."""
-    environment = child_environment()
-    environment |= loader_variables([instruments.library_path()], environment)
+    environment = _metered_environment()
     names = {
         each: f"{path} {each} {_size_text(block_bytes)}"
         for each in (RETRIEVE, MATCHED, FRESH, STORE)
@@ -232,12 +265,16 @@ def measure(path: str, block_bytes: int, rounds: int, size: Size) -> Ceilings:
 
 
 def run(rounds: int, progress: Progress) -> Ceilings:
-    """Measure every path with both sizes of blocks."""
+    """Measure every path and every transport with each size of blocks."""
     found = Ceilings()
-    for path in PATHS:
-        for block_bytes in COMMAND_BLOCKS:
-            progress(f"{path}, {_size_text(block_bytes)}")
-            more = measure(path, block_bytes, rounds, Size())
+    for measuring, names, sizes in (
+        (measure, PATHS, COMMAND_BLOCKS),
+        (measure_rank, RANK_TRANSPORTS, RANK_BLOCK_BYTES),
+    ):
+        for name, block_bytes in product(names, sizes):
+            progress(f"{name}, {_size_text(block_bytes)}")
+            more = measuring(name, block_bytes, rounds, Size())
             found.rows += more.rows
             found.failed += more.failed
+            found.ranks += more.ranks
     return found

@@ -59,6 +59,15 @@ def test_a_hit_on_a_full_tier_takes_no_gil_and_the_meter_sees_that_of_demotions(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("transport", study.RANK_TRANSPORTS)
+def test_a_rank_has_a_row_for_saves_and_one_for_loads(transport):
+    found = study.measure_rank(transport, 2 << 20, 1, replace(SMALL, prompt_bytes=64 << 20))
+    assert found.failed == []
+    assert [row.work for row in found.ranks] == ["save", "load"]
+    assert f"| {transport} | load | 2 MiB |" in found.as_markdown()
+
+
+@pytest.mark.slow
 def test_failed_commands_fail_their_row_and_the_program(monkeypatch):
     scene_of = study._scene
 
@@ -68,6 +77,7 @@ def test_failed_commands_fail_their_row_and_the_program(monkeypatch):
 
     monkeypatch.setattr(study, "_scene", beyond_the_memory)
     monkeypatch.setattr(study, "PATHS", [study.MEMORY])
+    monkeypatch.setattr(study, "RANK_TRANSPORTS", [])
     monkeypatch.setattr(study, "COMMAND_BLOCKS", {KIB_64: 16})
     result = CliRunner().invoke(main, ["bench", "ceiling", "--rounds=1", "--json"])
     assert result.exit_code == 1
