@@ -3,6 +3,7 @@
 Beside a thread that never yields, a yield costs that thread's whole time slice, whereas Linux
 prefers a thread that wakes. So a spinner repays each such yield with sleeps. They are counted and
 not timed, so that the loss for each wait is as small with rare calls as with frequent ones.
+Short yields repay in advance, so that the rare long one of a quiet core costs no sleep.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ yield_core = external("sched_yield", types.int32())
 
 UNYIELDING_NS = 1_000
 """Spin this long before yielding, because a yield can lose the core for milliseconds."""
-LONG_YIELD_NS = 200_000
-"""A yield that lasts longer has lost the core to other work."""
+LONG_YIELD_NS = 650_000
+"""A yield that lasts longer has lost a time slice, of which Linux's shortest has 0.7 ms."""
 _REPAID_NS_PER_SLEEP = 1_000
 MOST_OWED_SLEEPS = 10_000
-"""The limit after a very long yield, as of a process that was stopped."""
+"""The limit of the debt, as after a process was stopped, and of what is repaid in advance."""
 
 
 class Spinner(Protocol):
@@ -34,11 +35,11 @@ class Spinner(Protocol):
 
 
 @kernel
-def sleeps_owed_for(yield_ns: int) -> int:
-    """Return how often a loop sleeps instead of spinning after a yield of this length."""
+def sleeps_owed_after(owed_sleeps: int, yield_ns: int) -> int:
+    """Return a loop's debt after a yield of this length. It sleeps while that is above 0."""
     if yield_ns <= LONG_YIELD_NS:
-        return 0
-    return min(yield_ns // _REPAID_NS_PER_SLEEP, MOST_OWED_SLEEPS)
+        return max(owed_sleeps - 1, -MOST_OWED_SLEEPS)
+    return owed_sleeps + min(yield_ns // _REPAID_NS_PER_SLEEP, MOST_OWED_SLEEPS)
 
 
 @kernel
@@ -56,6 +57,7 @@ def try_spinning(spinner: Spinner, idle_ns: int) -> bool:
     clock = stack_words(2)
     before = monotonic_ns(clock.ctypes.data)
     yield_core()
-    spinner.owed_sleeps = sleeps_owed_for(monotonic_ns(clock.ctypes.data) - before)
+    yield_ns = monotonic_ns(clock.ctypes.data) - before
+    spinner.owed_sleeps = sleeps_owed_after(spinner.owed_sleeps, yield_ns)
     keep(clock)
     return True

@@ -15,7 +15,7 @@ from kvlane.kernels.native._scheduling_kernels import (
     LONG_YIELD_NS,
     MOST_OWED_SLEEPS,
     UNYIELDING_NS,
-    sleeps_owed_for,
+    sleeps_owed_after,
 )
 from tests.support.memory_kernels import turns_until
 
@@ -33,11 +33,17 @@ def test_a_loop_spins_again_after_its_owed_sleeps(idle_ns: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("yield_ns", "sleeps"),
-    [(0, 0), (LONG_YIELD_NS, 0), (3_000_000, 3_000), (1 << 40, MOST_OWED_SLEEPS)],
+    ("before", "yield_ns", "after"),
+    [
+        (0, LONG_YIELD_NS, -1),
+        (-MOST_OWED_SLEEPS, 0, -MOST_OWED_SLEEPS),
+        (0, 3_000_000, 3_000),
+        (-4_000, 3_000_000, -1_000),
+        (0, 1 << 40, MOST_OWED_SLEEPS),
+    ],
 )
-def test_a_long_yield_costs_a_sleep_for_each_microsecond(yield_ns: int, sleeps: int) -> None:
-    assert getattr(sleeps_owed_for, "py_func", sleeps_owed_for)(yield_ns) == sleeps
+def test_a_long_yield_costs_the_sleeps_that_short_ones_have_not_repaid(before, yield_ns, after):
+    assert getattr(sleeps_owed_after, "py_func", sleeps_owed_after)(before, yield_ns) == after
 
 
 def test_a_loop_stops_spinning_beside_a_busy_process() -> None:
