@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 import numpy as np
@@ -12,10 +13,18 @@ from kvlane.transport.tcp._region_kernels import ROW_BITS, WINDOW_START
 from kvlane.transport.tcp.records import RANGE
 
 if TYPE_CHECKING:
-    from kvlane.transport.tcp.backend import TcpDevice
     from kvlane.transport.tcp.queue_pair import TcpQp
 
 MOST_ROWS = WINDOW_START >> ROW_BITS
+
+
+class _Sibling(Protocol):
+    """A device of another thread, which has the same regions."""
+
+    window: Window | None
+
+    def hold(self) -> AbstractContextManager[object]:
+        """Keep its thread from running."""
 
 
 class Window:
@@ -27,7 +36,7 @@ class Window:
     addr = length = WINDOW_START
 
     def __init__(
-        self, key: int, rows: int, qps: Mapping[bytes, TcpQp], siblings: Sequence[TcpDevice]
+        self, key: int, rows: int, qps: Mapping[bytes, TcpQp], siblings: Sequence[_Sibling]
     ) -> None:
         """A region without access reserves ``key``. The ``siblings`` copy rows of this window."""
         assert 0 < rows <= MOST_ROWS
