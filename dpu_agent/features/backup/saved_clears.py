@@ -80,7 +80,9 @@ class SavedClears:
             return self.failure
 
     def _write(self, url: str, removals: Mapping[str, int]) -> None:
-        target, gap = self._repository(url).target, self._missed.gap
+        repository, gap = self._repository(url), self._missed.gap
+        repository.ids_to_restore()  # a bare mount point would take the copy, and lose it
+        target = repository.target
         text = json.dumps({"format": _VERSION, "removals": {**removals}}).encode()
         content = sha256(text).hexdigest().encode() + b"\n" + text
         target.put(CLEARS, self._log_id.hex(), content)

@@ -226,12 +226,17 @@ def test_a_clear_does_not_concern_other_agents_backups_in_a_shared_target(tmp_pa
         assert [each.name for each in (target / "clears").iterdir()] == ["notes.txt"]
 
 
-def test_a_clear_ends_without_its_target_and_is_saved_later(tmp_path):
+@pytest.mark.parametrize("has_mount_point", [False, True])
+def test_a_clear_ends_without_its_target_and_is_saved_later(tmp_path, has_mount_point):
     with running(*files_at(tmp_path / "old"), target_in(target := tmp_path / "target")) as agent:
         fill(agent)
         run(agent, "backup create")
         target.rename(tmp_path / "unmounted")
+        if has_mount_point:
+            target.mkdir()
         assert "not yet recorded" in run(agent, "clear --yes --persistent")["notes"][0]
+        if has_mount_point:
+            target.rmdir()  # it has stayed empty
         assert not target.exists()
         (tmp_path / "unmounted").rename(target)
         wait_until(lambda: any(target.glob("clears/[!.]*")))

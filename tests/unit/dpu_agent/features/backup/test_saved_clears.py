@@ -18,6 +18,7 @@ def test_a_silent_target_does_not_hold_up_a_clear(tmp_path, monkeypatch):
     answers, generations, log_id = threading.Event(), Generations(), bytes(16)
     config = AgentConfig(backup=BackupConfig(target=str(tmp_path)))
     generations.learn(Record(1, {}, removals := {"all of tenant:shop": 7}))
+    Repository(FolderTarget(str(tmp_path))).mark_as_new()
 
     def repository(url):
         answers.wait()
