@@ -28,6 +28,7 @@ class AgeSteps:
         keys = [self._rng.randbytes(32) for _ in range(_BLOCKS)]
         blocks, began_s, ended_s = self._store_aged(keys)
         wait_until(lambda: _now_s() > ended_s + _COPIED_AFTER_S)
+        self._drop_evicted_chats()
         for member in self._running():
             member.end(cleanly=False)
         self._start_all()
@@ -37,7 +38,14 @@ class AgeSteps:
         for member in self._members:
             assert self._read_aged(member, keys) == [None] * _BLOCKS, "a block outlives max_age_s"
         self._require_aged(keys, *self._store_aged(keys)[:2])
+        self._drop_evicted_chats()
         self._check_all()
+
+    def _drop_evicted_chats(self):
+        """In full files, these blocks take the room of conversations that are not held."""
+        counters = (self._aged_dpu(each).stats().device_counters for each in self._members)
+        if any(each["nvme_evicted"] for each in counters):
+            self._drop_cut_chats()
 
     def _store_aged(self, keys):
         """Return new blocks, and the times before and after their STORE."""
