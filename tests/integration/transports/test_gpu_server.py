@@ -25,6 +25,8 @@ PATIENCE_S = 200
 
 def server(link_layer):
     options = {"devices": RANKS + 2, "networks": NETWORKS, "like": "connectx", "capture_packets": 0}
+    if link_layer == "infiniband":  # only a timeout tells a rank that a NIC has another network
+        options["ignore"] = ["no_answer:tests.support.rdma.rank"]
     marks = pytest.mark.rdma_devices(link_layer=link_layer, **options)
     return pytest.param(link_layer, marks=marks)
 
