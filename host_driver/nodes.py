@@ -166,12 +166,14 @@ class Nodes:
         with ExitStack() as stack:
             pauses: dict[str, Stream | None] = {} if self._is_cluster else dict.fromkeys(addresses)
             for address in addresses if self._is_cluster else ():
-                with self._noting(address, task, passed_over), _named(address):
+                with self._noting(address, task, passed_over, _later(task)), _named(address):
                     pauses[address], now_ms = stack.enter_context(
                         self._paused(address, task, **fields)
                     )
                     # With one generation on all nodes, an engine that moves sees one clear.
                     fields["generation"] = now_ms or time.time_ns() // 1_000_000
+            unreached = (self._members.keys() & addresses) - pauses.keys()
+            fields["unreached_nodes"] = [self._members[each].address for each in unreached]
             for address, pause in pauses.items():
                 with self._noting(
                     address, task, KvlaneError if self._is_cluster or goes_on else ()
@@ -217,16 +219,16 @@ class Nodes:
         return f"{address}: " if self._is_cluster else ""
 
     @contextmanager
-    def _noting(self, address: str, task: str, errors: Errors) -> Iterator[None]:
+    def _noting(self, address: str, task: str, errors: Errors, later: str = "") -> Iterator[None]:
         try:
             yield
         except errors as error:
-            self.note_flaw(address, f"Its data is not {_done(task)}: {error}.")
+            self.note_flaw(address, f"Its data is not {_done(task)}: {error}.{later}")
 
     def _note_absent(self, task: str) -> None:
         """A node that has joined meanwhile may have been handed blocks."""
         for address in self._away:
-            self.note_flaw(address, f"It is away, and not {_done(task)}; run this again later.")
+            self.note_flaw(address, f"It is away, and not {_done(task)}.{_later(task)}")
         with closing(self._connect(self._target)) as client:
             running = self._running(client)
         asked = {each.address for each in self._members.values()}
@@ -238,6 +240,12 @@ class Nodes:
 
 def _done(task: str) -> str:
     return "erased" if task == "erase" else "cleared"
+
+
+def _later(task: str) -> str:
+    if task == "erase":
+        return " Run this again when it is back."
+    return " It clears itself when it is back."
 
 
 @contextmanager

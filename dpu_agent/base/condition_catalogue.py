@@ -199,8 +199,13 @@ CONDITIONS: Mapping[str, Condition] = {
     ),
     "member_away": Condition(
         begins="a node is dead, or has stopped with blocks on its SSDs",
-        meanwhile="deletions are noted for it, and not confirmed if it may still run",
+        meanwhile="deletions and clears are noted for it, and not confirmed if it may still run",
         remedy="otherwise start the node, or see its status if it runs",
+    ),
+    "clear_unfinished": Condition(
+        begins="a node learns of a missed clear while it serves",
+        meanwhile="cleared blocks may be served until all nodes have repeated the clear",
+        remedy="the node keeps trying; mend or upgrade the node that it names",
     ),
     "majority_missing": Condition(
         begins="a node with NVMe namespaces reaches half of the nodes or fewer",

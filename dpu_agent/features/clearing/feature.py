@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from threading import Event
+from typing import Protocol
 
 from dpu_agent.core.feature import AgentParts, Feature
 from dpu_agent.core.generations import Record
@@ -41,8 +42,16 @@ _LATEST_MS = 1 << 43
 """Its nanoseconds fit a stamp."""
 
 StartTask = Callable[[RunTaskRequest], LongTask]
-RunThere = Callable[[RunTaskRequest, str, Advance], TaskOutcome]
-"""Runs a task at the node that its request names, for an identity."""
+
+
+class OtherNodes(Protocol):
+    """The cluster's part in a clear. A task's thread calls."""
+
+    def run_there(self, request: RunTaskRequest, identity: str, advance: Advance) -> TaskOutcome:
+        """Run a task at the node that its request names, for an administrator's identity."""
+
+    def misses(self, taken: Taken, unreached: Collection[str]) -> dict[str, int]:
+        """Return the record's entries for the nodes that are away, or at some addresses."""
 
 
 def requests_to_repeat(taken: Taken, generation: int) -> tuple[RunTaskRequest, RunTaskRequest]:
@@ -66,7 +75,7 @@ class Clearing(Feature):
         """The pause that is in force, by its task and scope. The event ends it."""
         self.starters: dict[str, StartTask] = dict.fromkeys(_TASKS, self._start)
         """The tasks of clears and erasures, by name. Only these pass from node to node."""
-        self._run_there: RunThere | None = None
+        self._others: OtherNodes | None = None
         self.missed = MissedClears(parts)
         self._save_record: Callable[[], Iterable[str]] = tuple
 
@@ -78,20 +87,21 @@ class Clearing(Feature):
         """Have each removal's thread call a later feature, which returns notes for the outcome."""
         self._save_record = save
 
-    def join(self, run_there: RunThere) -> None:
-        """Pass tasks on to the other nodes of a cluster."""
-        self._run_there = run_there
+    def join(self, others: OtherNodes) -> None:
+        """Pass tasks on to the other nodes of a cluster, and record which of them miss a clear."""
+        self._others = others
 
     def start_task(self, request: RunTaskRequest, identity: str) -> LongTask:
         """Begin an administrator's task, here or at the node that it names."""
         if not request.node:
             return self.start_here(request)
-        if self._run_there is None:
+        if self._others is None:
             raise ConfigError("this agent is in no cluster; name no node")
         if request.task not in self.starters:
             raise ConfigError(f"the task {request.task!r} is not passed on; call that node")
         name = f"{request.task} at {request.node}"
-        return self.parts.tasks.start(name, name, partial(self._run_there, request, identity), 0)
+        work = partial(self._others.run_there, request, identity)
+        return self.parts.tasks.start(name, name, work, 0)
 
     def start_here(self, request: RunTaskRequest) -> LongTask:
         """Begin one of the ``starters`` on this node."""
@@ -118,8 +128,7 @@ class Clearing(Feature):
             return tasks.start(_PAUSE, name, partial(self._pause, task, taken), 0)
         if request.generation > _HIGHEST_GENERATION:
             raise ConfigError("the generation is above 2^62; pass the time in milliseconds")
-        least = request.generation or self.parts.environment.wall_ms()
-        return tasks.start(_CLEAR, name, partial(self._remove, task, taken, least), 0)
+        return tasks.start(_CLEAR, name, partial(self._remove, request, taken), 0)
 
     def _scope_of(self, task: str, request: RunTaskRequest) -> Scope:
         tenant, namespaces = request.tenant, frozenset(request.namespaces)
@@ -163,7 +172,8 @@ class Clearing(Feature):
                 parts.on_loop(parts.agent.replicas.restrict_sends(None))
         return TaskOutcome()
 
-    def _remove(self, task: str, taken: Taken, generation: int, advance: Advance) -> TaskOutcome:
+    def _remove(self, request: RunTaskRequest, taken: Taken, advance: Advance) -> TaskOutcome:
+        task, generation = request.task, request.generation or self.parts.environment.wall_ms()
         pause, scope = self._pauses.get((task, taken)), taken.scope
         generations = self.parts.agent.generations
         with engines_kept_out(self.parts, fenced := self._fenced_by(scope)):
@@ -174,6 +184,8 @@ class Clearing(Feature):
                 outcome = self._removal(task, taken).run(advance)
             # A backup that began before this moment may have the blocks.
             ends_ms = dict.fromkeys(taken.texts(), self.parts.environment.wall_ms())
+            if self._others is not None:
+                ends_ms |= self._others.misses(taken, request.unreached_nodes)
             generations.learn(Record(generations.record.start_ms, {}, ends_ms))
             # An engine would not save a block that its agent still finds at this one.
             self.parts.on_loop(self.parts.agent.replicas.withdraw_losses())

@@ -1,4 +1,4 @@
-"""Repeats on a restored agent the clears that came after its backup.
+"""Repeats the clears that came after a restored backup, or while this node was away.
 
 Until it serves, it removes only its own blocks. Later, other nodes and engines may have copies, so
 the clear is **owed** to the whole cluster.
@@ -10,26 +10,29 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Iterable
 from functools import partial
 from typing import Any, NamedTuple
 
 from dpu_agent.base.key_set import KeySet
 from dpu_agent.base.mirrored_file import FileFormat, MirroredFile
 from dpu_agent.core.feature import AgentParts
+from dpu_agent.core.generations import Record
 from dpu_agent.features.clearing.finding import blocks_in
 from dpu_agent.features.clearing.removal import Removal
-from dpu_agent.features.clearing.scope import Taken, parse_removal
+from dpu_agent.features.clearing.scope import Taken, missing_node, parse_removal
 from dpu_agent.segments.requests import Advance
 from dpu_agent.tiers.ssd.nvme import readable_directories
 from kvlane.control.v1.durability_pb2 import TaskOutcome
 from kvlane.errors import StorageFormatError
+from kvlane.limits import MAX_CLEARED_NAMES
 
 _FORMAT = FileFormat("missed-clears.json", version=2, first_with_checksum=1)
 _log = logging.getLogger(__name__)
 
 
 class Gap(NamedTuple):
-    """The time whose clears the restored blocks have missed."""
+    """The time whose clears the restored blocks have missed, and the progress of all repeats."""
 
     backup_ms: int = 0
     """0 without a restore."""
@@ -59,7 +62,7 @@ class MissedClears:
             self.gap = max(self._file.read(), default=self.gap, key=_progress_of)
         except StorageFormatError as error:
             _log.warning("%s; repeat the clears that came after the restored backup", error)
-        if self.gap.backup_ms:
+        if self.gap != Gap():
             self._file.write(self.gap._asdict())
 
     @property
@@ -73,31 +76,52 @@ class MissedClears:
         await self._save(Gap(backup_ms, log_id=log_id.hex()))
 
     async def repeat(self, *, will_serve: bool = False) -> None:
-        """Repeat or owe those that the record has by now, or raise a ``KvlaneError``."""
+        """Repeat or owe the record's clears after the backup, or raise a ``KvlaneError``."""
         async with self._turn:
-            while self.gap.backup_ms and (missed := self._next()):
+            while self.gap.backup_ms and (missed := self._next_after_backup()):
                 text, end_ms = missed
-                taken, owed = parse_removal(text), self.gap.owed
+                taken = parse_removal(text)
                 if self.are_awaited:
-                    work = partial(self._remove, taken)
-                    task = self._parts.tasks.start("missed clear", name_of(taken), work, 0)
-                    await asyncio.shield(task.ended)
-                else:
-                    before_ms = end_ms if taken.all_persistent else taken.persistent_before_ms
-                    owed += (*Taken(taken.scope, persistent_before_ms=before_ms).texts(),)
-                await self._save(self.gap._replace(repeated=(*self.gap.repeated, text), owed=owed))
+                    await self._run(taken)
+                await self._note(text, () if self.are_awaited else taken.as_of(end_ms).texts())
             if will_serve and self.are_awaited:
                 await self._save(self.gap._replace(serving_ms=self._parts.environment.wall_ms()))
+
+    async def repeat_for(self, identity: int, *, is_serving: bool) -> None:
+        """Like ``repeat``, for the clears that name this node as away."""
+        async with self._turn:
+            generations = self._parts.agent.generations
+            for text, stamp_ms in generations.record.removals.items():
+                name = f"{text} at {stamp_ms}"
+                if missing_node(text) != identity or name in self.gap.repeated:
+                    continue
+                taken = parse_removal(text).as_of(stamp_ms)
+                if not is_serving:
+                    await self._run(taken)
+                    # A backup that this node has made since the clear has the blocks.
+                    ends_ms = dict.fromkeys(taken.texts(), self._parts.environment.wall_ms())
+                    ended = Record(generations.record.start_ms, {}, ends_ms)
+                    await asyncio.to_thread(generations.learn, ended)
+                await self._note(name, taken.texts() if is_serving else ())
 
     async def settle(self, text: str) -> None:
         """Note that all nodes have run an owed removal."""
         async with self._turn:
             await self._save(self.gap._replace(owed=tuple(e for e in self.gap.owed if e != text)))
 
-    def _next(self) -> tuple[str, int] | None:
+    def _next_after_backup(self) -> tuple[str, int] | None:
         gap, removals = self.gap, self._parts.agent.generations.record.removals
-        left = removals.keys() - gap.repeated
-        return min(((e, removals[e]) for e in left if gap.has(removals[e])), default=None)
+        left = (e for e in removals.keys() - gap.repeated if gap.has(removals[e]))
+        return min(((e, removals[e]) for e in left if not missing_node(e)), default=None)
+
+    async def _run(self, taken: Taken) -> None:
+        work = partial(self._remove, taken)
+        await asyncio.shield(self._parts.tasks.start("missed clear", name_of(taken), work, 0).ended)
+
+    async def _note(self, name: str, owed: Iterable[str]) -> None:
+        """The record is bounded, so an older name does not come again."""
+        repeated = (*self.gap.repeated, name)[-2 * MAX_CLEARED_NAMES :]
+        await self._save(self.gap._replace(repeated=repeated, owed=(*self.gap.owed, *owed)))
 
     async def _save(self, gap: Gap) -> None:
         await asyncio.to_thread(self._file.write, gap._asdict())

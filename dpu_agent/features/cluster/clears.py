@@ -1,6 +1,7 @@
 """Makes a cluster's clears one: members share their record, and pass the tasks of a clear on.
 
 Each member gossips the digest of its record, and merges that of any member with another digest.
+The record names the members that have missed a clear, so they run it when they return.
 
 A passed task lasts as long as its connection. Both ends speak in turn, so each notices the other's
 silence, and no pause outlasts the command that has asked for it.
@@ -10,9 +11,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Collection
 from contextlib import ExitStack, closing, suppress
 from hashlib import blake2b
 
+from dpu_agent.cluster.limits import MS
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.core.generations import ALL, Record
 from dpu_agent.features.clearing.feature import Clearing, requests_to_repeat
@@ -32,7 +35,7 @@ _ROUND_S, _FIRST_ROUND_S = 0.25, 2.0
 _TELL_EVERY_S = 0.05
 _LONGEST_SILENCE_S = 30.0
 _FIRST_RETRY_S, _LONGEST_RETRY_S = 1.0, 600.0
-_RESTORER = "backup.restore_from"
+_REPEATER = "missed clear"
 """The identity of a repeated clear in the audit log."""
 _log = logging.getLogger(__name__)
 
@@ -58,21 +61,29 @@ class SharedRecord:
 
     async def start(self) -> None:
         """Learn the clears of the members that have answered the join, and admit engines."""
-        with self._unshared, suppress(TimeoutError):
-            await asyncio.wait_for(asyncio.shield(self._edge.spawn(self._round())), _FIRST_ROUND_S)
+        with self._unshared:
+            await self._brief_round()
 
     async def keep_sharing(self) -> None:
         """Follow the other members, for ever."""
         while True:
             await self._round()
             await self._missed.repeat(will_serve=not self._roster.me.member.withholds)
+            if not self._roster.me.member.withholds:
+                await self._missed.repeat_for(self._roster.me.identity, is_serving=True)
             await asyncio.sleep(_ROUND_S)
 
     async def catch_up(self) -> None:
-        """After a restore, learn the clears of all running members, and repeat the missed ones."""
+        """Learn the running members' clears, after a restore all, and repeat the missed ones."""
+        await self._brief_round()
         while self._missed.are_awaited and not await self._round():
             await asyncio.sleep(_ROUND_S)
         await self._missed.repeat(will_serve=True)
+        await self._missed.repeat_for(self._roster.me.identity, is_serving=False)
+
+    async def _brief_round(self) -> None:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(asyncio.shield(self._edge.spawn(self._round())), _FIRST_ROUND_S)
 
     def _announce(self) -> None:
         if (record := self._generations.record) != self._announced:
@@ -114,40 +125,48 @@ class PassedTasks:
 
     def __init__(self, parts: AgentParts, edge: Edge) -> None:
         self._parts, self._edge, self._clearing = parts, edge, parts.feature(Clearing)
+        self._obstacle = ""
         edge.serve("task", self._on_task)
-        self._clearing.join(self._run_there)
+        self._clearing.join(self)
+
+    def causes(self) -> dict[str, str]:
+        """Return the condition of an owed clear."""
+        if not (owed := self._clearing.missed.gap.owed):
+            return {}
+        cause = f"the {name_of(parse_removal(owed[0]))} has not run on all nodes"
+        return {"clear_unfinished": cause + self._obstacle}
 
     async def keep_repeating(self) -> None:
         """Run the owed clears on all nodes, for ever. Each run costs their scope its cache."""
         missed, retry_s = self._clearing.missed, _FIRST_RETRY_S
         awaited: dict[str, set[str]] = {}
-        """The nodes that were away when all others ran a clear, which waits for one of them."""
+        """The nodes of 0.4.0 when all others ran a clear, which waits for the upgrade of one."""
         while True:
             await asyncio.sleep(_ROUND_S)
             for text in missed.gap.owed:
-                away = self._away()
-                if text in awaited and awaited[text] <= away:
+                earlier = self._earlier()
+                if text in awaited and awaited[text] <= earlier:
                     continue
                 try:
                     await self._repeat(taken := parse_removal(text))
                 except KvlaneError as error:
+                    self._obstacle = f", and is tried again: {error.cause}"
                     _log.warning("%s is tried again: %s", name_of(taken), error.cause)
                     await asyncio.sleep(retry_s)
                     retry_s = min(2 * retry_s, _LONGEST_RETRY_S)
                     continue
-                retry_s = _FIRST_RETRY_S
-                if away := away | self._away():
-                    awaited[text] = away
-                    _log.warning("%s waits for %s", name_of(taken), ", ".join(sorted(away)))
+                retry_s, self._obstacle = _FIRST_RETRY_S, ""
+                if earlier := earlier | self._earlier():
+                    awaited[text] = earlier
+                    self._obstacle = f", and waits for the upgrade of {min(earlier)}"
                 else:
                     await missed.settle(text)
-                    _log.info("%s has ended on all nodes", name_of(taken))
+                    _log.info("%s has ended on all running nodes", name_of(taken))
 
-    def _away(self) -> set[str]:
-        """Nodes of 0.4.0 take no passed task, so they count until their upgrade."""
-        roster = self._edge.node.roster
-        earlier = (e.address for e in roster.by_boot.values() if not e.member.clears_digest)
-        return {*roster.away(), *earlier}
+    def _earlier(self) -> set[str]:
+        """Return the running nodes of 0.4.0, which take no passed task."""
+        running = self._edge.node.roster.by_boot.values()
+        return {each.address for each in running if not each.member.clears_digest}
 
     async def _repeat(self, taken: Taken) -> None:
         """Pause and clear the running nodes. One that fails raises after the others are done."""
@@ -156,7 +175,7 @@ class PassedTasks:
         boots, pauses = set(roster.by_boot), dict[str, asyncio.Task[TaskOutcome]]()
         try:
             # Rivals pause in the same order, so one of them gets all nodes.
-            for address in sorted({e.address for e in roster.by_boot.values()} - self._away()):
+            for address in sorted({e.address for e in roster.by_boot.values()} - self._earlier()):
                 try:
                     pauses[address] = await self._paused(_at(address, pause))
                 except CapacityError:
@@ -165,7 +184,7 @@ class PassedTasks:
                     failures.append(_of_node(address, error))
             for address, pausing in pauses.items():
                 try:
-                    await self._follow(_at(address, removal), _RESTORER, lambda *_: None)
+                    await self._follow(_at(address, removal), _REPEATER, lambda *_: None)
                     await pausing
                 except KvlaneError as error:
                     failures.append(_of_node(address, error))
@@ -186,7 +205,7 @@ class PassedTasks:
             if done_bytes:
                 has_news.set()
 
-        pausing = asyncio.create_task(self._follow(request, _RESTORER, note_progress))
+        pausing = asyncio.create_task(self._follow(request, _REPEATER, note_progress))
         pausing.add_done_callback(lambda _: has_news.set())
         try:
             await has_news.wait()
@@ -197,8 +216,19 @@ class PassedTasks:
             pausing.result()
         return pausing
 
-    def _run_there(self, request: RunTaskRequest, identity: str, advance: Advance) -> TaskOutcome:
+    def run_there(self, request: RunTaskRequest, identity: str, advance: Advance) -> TaskOutcome:
+        """See ``OtherNodes``."""
         return self._parts.on_loop(self._follow(request, identity, advance))
+
+    def misses(self, taken: Taken, unreached: Collection[str]) -> dict[str, int]:
+        """See ``OtherNodes``. Their time is on the clock of stamps, which may lead the wall's."""
+        return self._parts.on_loop(self._misses(taken, unreached))
+
+    async def _misses(self, taken: Taken, unreached: Collection[str]) -> dict[str, int]:
+        roster, stamp_ms = self._edge.node.roster, self._edge.node.clock.read() // MS + 1
+        absent = roster.members.keys() & {*roster.away(), *unreached}
+        identities = {roster.members[each].identity for each in absent}
+        return {text: stamp_ms for each in identities for text in taken.texts(missed_by=each)}
 
     async def _follow(
         self, request: RunTaskRequest, identity: str, advance: Advance
@@ -257,4 +287,4 @@ async def _exchange(channel: Channel, packet: Packet) -> PassedTask:
 
 
 def _unreachable(error: BaseException) -> AgentUnreachableError:
-    return AgentUnreachableError(f"it does not answer ({reason_of(error)}); run this again later")
+    return AgentUnreachableError(f"it does not answer ({reason_of(error)}); see `kvlane cluster`")

@@ -137,7 +137,7 @@ class Cluster(Feature):
         self._member.reconfigure(config)
 
     def causes(self) -> Mapping[str, str]:
-        return self._member.causes() | self._keys.causes()
+        return self._member.causes() | self._keys.causes() | self._tasks.causes()
 
     def counters(self) -> Values:
         return self.parts.on_loop(self._member.figures())

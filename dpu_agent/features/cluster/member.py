@@ -261,9 +261,9 @@ class ClusterMember:
         self._before_serving.append(step)
 
     async def _prepare_serving(self) -> None:
+        self._stamp_unstamped()  # first, since a missed clear goes by stamps
         for step in self._before_serving:
             await step()
-        self._stamp_unstamped()
         await self._intake.data_keys.catch_up()
         await self._conversations.copies.remove_all_ended()
         await self._conversations.compare_first()

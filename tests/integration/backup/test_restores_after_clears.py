@@ -115,8 +115,8 @@ def serve_without_the_record(cluster, folder):
     return new, lambda: cluster.add(*clusters.files_in(witness))
 
 
-def wait_for_all(agent, words):
-    wait_until(lambda: agent.log.read_text().count(words) == len(CLEARS))
+def wait_for_repeats(agent):
+    wait_until(lambda: agent.log.read_text().count("on all running nodes") == len(CLEARS))
 
 
 def test_a_late_clear_is_repeated_on_all_nodes_and_spares_newer_persistent_blocks(tmp_path):
@@ -131,7 +131,7 @@ def test_a_late_clear_is_repeated_on_all_nodes_and_spares_newer_persistent_block
         PLAIN.store(peer, NAMES[0], KEPT[:1])  # a cleared block is written anew
         run(peer, "backup create")
         late = add_witness()
-        wait_for_all(new, "has ended on all nodes")
+        wait_for_repeats(new)
         left = [1, *LEFT[1:]]
         assert counts(new) == counts(peer) == counts(late) == left
         assert all(PLAIN.count(new, name, [20]) for name in NAMES)
@@ -140,7 +140,7 @@ def test_a_late_clear_is_repeated_on_all_nodes_and_spares_newer_persistent_block
         assert all(PLAIN.count(a, name, [20]) for name in NAMES)
 
 
-def test_a_late_clear_is_owed_over_restarts_until_each_node_has_run_it(tmp_path):
+def test_a_late_clear_reaches_a_node_that_was_away(tmp_path):
     with clusters.cluster_of(0, clusters.shared(copies=2)) as cluster:
         cluster.add(*clusters.files_in(tmp_path / "first"))
         peer = cluster.add(*(files := clusters.files_in(tmp_path / "peer")))
@@ -150,11 +150,9 @@ def test_a_late_clear_is_owed_over_restarts_until_each_node_has_run_it(tmp_path)
         peer.kill()
         cluster.settle()
         add_witness()
-        wait_for_all(new, f"waits for {peer.address}")
+        wait_for_repeats(new)
         new = clusters.restart(cluster, new, *clusters.files_in(tmp_path / "new"))
-        wait_for_all(new, f"waits for {peer.address}")
         peer = clusters.restart(cluster, peer, *files)
-        wait_for_all(new, "has ended on all nodes")
         assert counts(peer) == counts(new) == LEFT
 
 

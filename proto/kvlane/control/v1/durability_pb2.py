@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from kvlane.control.v1 import backups_pb2 as kvlane_dot_control_dot_v1_dot_backups__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"kvlane/control/v1/durability.proto\x12\x11kvlane.control.v1\x1a\x1fkvlane/control/v1/backups.proto\"\x13\n\x11GetStorageRequest\"\xbc\x01\n\x12GetStorageResponse\x12\x0e\n\x06parity\x18\x01 \x01(\r\x12\x38\n\x0b\x64irectories\x18\x02 \x03(\x0b\x32#.kvlane.control.v1.StorageDirectory\x12\x14\n\x0ctakes_blocks\x18\x03 \x01(\x08\x12\x16\n\x0erepaired_pages\x18\x04 \x01(\x04\x12.\n\x05tasks\x18\x05 \x03(\x0b\x32\x1f.kvlane.control.v1.TaskProgress\">\n\x10StorageDirectory\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\r\n\x05state\x18\x02 \x01(\t\x12\r\n\x05\x63\x61use\x18\x03 \x01(\t\"\x14\n\x12ListBackupsRequest\"U\n\x13ListBackupsResponse\x12\x30\n\x07\x62\x61\x63kups\x18\x01 \x03(\x0b\x32\x1f.kvlane.control.v1.ListedBackup\x12\x0c\n\x04keep\x18\x02 \x01(\r\"\x85\x01\n\x0cListedBackup\x12\n\n\x02id\x18\x01 \x01(\t\x12\x31\n\x07summary\x18\x02 \x01(\x0b\x32 .kvlane.control.v1.BackupSummary\x12\x13\n\x0bis_verified\x18\x03 \x01(\x08\x12\x0e\n\x06\x64\x61mage\x18\x04 \x01(\t\x12\x11\n\tis_spared\x18\x05 \x01(\x08\"\x81\x02\n\x0eRunTaskRequest\x12\x0c\n\x04task\x18\x01 \x01(\t\x12\x13\n\x0b\x62ytes_per_s\x18\x02 \x01(\x04\x12\x0e\n\x06\x62\x61\x63kup\x18\x03 \x01(\t\x12\x10\n\x08is_quick\x18\x04 \x01(\x08\x12\x0c\n\x04keep\x18\x05 \x01(\r\x12\x0e\n\x06tenant\x18\x06 \x01(\t\x12\x1a\n\x12overwritten_values\x18\x07 \x01(\x08\x12\x12\n\nnamespaces\x18\x08 \x03(\t\x12\x12\n\ngeneration\x18\t \x01(\x04\x12!\n\x14persistent_before_ms\x18\n \x01(\x04H\x00\x88\x01\x01\x12\x0c\n\x04node\x18\x14 \x01(\tB\x17\n\x15_persistent_before_ms\"\x85\x01\n\x0fRunTaskResponse\x12\x31\n\x08progress\x18\x01 \x01(\x0b\x32\x1f.kvlane.control.v1.TaskProgress\x12/\n\x07outcome\x18\x02 \x01(\x0b\x32\x1e.kvlane.control.v1.TaskOutcome\x12\x0e\n\x06now_ms\x18\x03 \x01(\x04\"E\n\x0cTaskProgress\x12\x0c\n\x04task\x18\x01 \x01(\t\x12\x12\n\ndone_bytes\x18\x02 \x01(\x04\x12\x13\n\x0btotal_bytes\x18\x03 \x01(\x04\"\xad\x01\n\x0bTaskOutcome\x12\x0e\n\x06\x62\x61\x63kup\x18\x01 \x01(\t\x12<\n\x07\x66igures\x18\x02 \x03(\x0b\x32+.kvlane.control.v1.TaskOutcome.FiguresEntry\x12\r\n\x05notes\x18\x03 \x03(\t\x12\x11\n\tis_flawed\x18\x04 \x01(\x08\x1a.\n\x0c\x46iguresEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x32\xa0\x02\n\x11\x44urabilityService\x12Y\n\nGetStorage\x12$.kvlane.control.v1.GetStorageRequest\x1a%.kvlane.control.v1.GetStorageResponse\x12\\\n\x0bListBackups\x12%.kvlane.control.v1.ListBackupsRequest\x1a&.kvlane.control.v1.ListBackupsResponse\x12R\n\x07RunTask\x12!.kvlane.control.v1.RunTaskRequest\x1a\".kvlane.control.v1.RunTaskResponse0\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"kvlane/control/v1/durability.proto\x12\x11kvlane.control.v1\x1a\x1fkvlane/control/v1/backups.proto\"\x13\n\x11GetStorageRequest\"\xbc\x01\n\x12GetStorageResponse\x12\x0e\n\x06parity\x18\x01 \x01(\r\x12\x38\n\x0b\x64irectories\x18\x02 \x03(\x0b\x32#.kvlane.control.v1.StorageDirectory\x12\x14\n\x0ctakes_blocks\x18\x03 \x01(\x08\x12\x16\n\x0erepaired_pages\x18\x04 \x01(\x04\x12.\n\x05tasks\x18\x05 \x03(\x0b\x32\x1f.kvlane.control.v1.TaskProgress\">\n\x10StorageDirectory\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\r\n\x05state\x18\x02 \x01(\t\x12\r\n\x05\x63\x61use\x18\x03 \x01(\t\"\x14\n\x12ListBackupsRequest\"U\n\x13ListBackupsResponse\x12\x30\n\x07\x62\x61\x63kups\x18\x01 \x03(\x0b\x32\x1f.kvlane.control.v1.ListedBackup\x12\x0c\n\x04keep\x18\x02 \x01(\r\"\x85\x01\n\x0cListedBackup\x12\n\n\x02id\x18\x01 \x01(\t\x12\x31\n\x07summary\x18\x02 \x01(\x0b\x32 .kvlane.control.v1.BackupSummary\x12\x13\n\x0bis_verified\x18\x03 \x01(\x08\x12\x0e\n\x06\x64\x61mage\x18\x04 \x01(\t\x12\x11\n\tis_spared\x18\x05 \x01(\x08\"\x9a\x02\n\x0eRunTaskRequest\x12\x0c\n\x04task\x18\x01 \x01(\t\x12\x13\n\x0b\x62ytes_per_s\x18\x02 \x01(\x04\x12\x0e\n\x06\x62\x61\x63kup\x18\x03 \x01(\t\x12\x10\n\x08is_quick\x18\x04 \x01(\x08\x12\x0c\n\x04keep\x18\x05 \x01(\r\x12\x0e\n\x06tenant\x18\x06 \x01(\t\x12\x1a\n\x12overwritten_values\x18\x07 \x01(\x08\x12\x12\n\nnamespaces\x18\x08 \x03(\t\x12\x12\n\ngeneration\x18\t \x01(\x04\x12!\n\x14persistent_before_ms\x18\n \x01(\x04H\x00\x88\x01\x01\x12\x17\n\x0funreached_nodes\x18\x0b \x03(\t\x12\x0c\n\x04node\x18\x14 \x01(\tB\x17\n\x15_persistent_before_ms\"\x85\x01\n\x0fRunTaskResponse\x12\x31\n\x08progress\x18\x01 \x01(\x0b\x32\x1f.kvlane.control.v1.TaskProgress\x12/\n\x07outcome\x18\x02 \x01(\x0b\x32\x1e.kvlane.control.v1.TaskOutcome\x12\x0e\n\x06now_ms\x18\x03 \x01(\x04\"E\n\x0cTaskProgress\x12\x0c\n\x04task\x18\x01 \x01(\t\x12\x12\n\ndone_bytes\x18\x02 \x01(\x04\x12\x13\n\x0btotal_bytes\x18\x03 \x01(\x04\"\xad\x01\n\x0bTaskOutcome\x12\x0e\n\x06\x62\x61\x63kup\x18\x01 \x01(\t\x12<\n\x07\x66igures\x18\x02 \x03(\x0b\x32+.kvlane.control.v1.TaskOutcome.FiguresEntry\x12\r\n\x05notes\x18\x03 \x03(\t\x12\x11\n\tis_flawed\x18\x04 \x01(\x08\x1a.\n\x0c\x46iguresEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x32\xa0\x02\n\x11\x44urabilityService\x12Y\n\nGetStorage\x12$.kvlane.control.v1.GetStorageRequest\x1a%.kvlane.control.v1.GetStorageResponse\x12\\\n\x0bListBackups\x12%.kvlane.control.v1.ListBackupsRequest\x1a&.kvlane.control.v1.ListBackupsResponse\x12R\n\x07RunTask\x12!.kvlane.control.v1.RunTaskRequest\x1a\".kvlane.control.v1.RunTaskResponse0\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -47,15 +47,15 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LISTEDBACKUP']._serialized_start=476
   _globals['_LISTEDBACKUP']._serialized_end=609
   _globals['_RUNTASKREQUEST']._serialized_start=612
-  _globals['_RUNTASKREQUEST']._serialized_end=869
-  _globals['_RUNTASKRESPONSE']._serialized_start=872
-  _globals['_RUNTASKRESPONSE']._serialized_end=1005
-  _globals['_TASKPROGRESS']._serialized_start=1007
-  _globals['_TASKPROGRESS']._serialized_end=1076
-  _globals['_TASKOUTCOME']._serialized_start=1079
-  _globals['_TASKOUTCOME']._serialized_end=1252
-  _globals['_TASKOUTCOME_FIGURESENTRY']._serialized_start=1206
-  _globals['_TASKOUTCOME_FIGURESENTRY']._serialized_end=1252
-  _globals['_DURABILITYSERVICE']._serialized_start=1255
-  _globals['_DURABILITYSERVICE']._serialized_end=1543
+  _globals['_RUNTASKREQUEST']._serialized_end=894
+  _globals['_RUNTASKRESPONSE']._serialized_start=897
+  _globals['_RUNTASKRESPONSE']._serialized_end=1030
+  _globals['_TASKPROGRESS']._serialized_start=1032
+  _globals['_TASKPROGRESS']._serialized_end=1101
+  _globals['_TASKOUTCOME']._serialized_start=1104
+  _globals['_TASKOUTCOME']._serialized_end=1277
+  _globals['_TASKOUTCOME_FIGURESENTRY']._serialized_start=1231
+  _globals['_TASKOUTCOME_FIGURESENTRY']._serialized_end=1277
+  _globals['_DURABILITYSERVICE']._serialized_start=1280
+  _globals['_DURABILITYSERVICE']._serialized_end=1568
 # @@protoc_insertion_point(module_scope)

@@ -62,7 +62,7 @@ class ListedBackup(_message.Message):
     def __init__(self, id: _Optional[str] = ..., summary: _Optional[_Union[_backups_pb2.BackupSummary, _Mapping]] = ..., is_verified: bool = ..., damage: _Optional[str] = ..., is_spared: bool = ...) -> None: ...
 
 class RunTaskRequest(_message.Message):
-    __slots__ = ("task", "bytes_per_s", "backup", "is_quick", "keep", "tenant", "overwritten_values", "namespaces", "generation", "persistent_before_ms", "node")
+    __slots__ = ("task", "bytes_per_s", "backup", "is_quick", "keep", "tenant", "overwritten_values", "namespaces", "generation", "persistent_before_ms", "unreached_nodes", "node")
     TASK_FIELD_NUMBER: _ClassVar[int]
     BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
     BACKUP_FIELD_NUMBER: _ClassVar[int]
@@ -73,6 +73,7 @@ class RunTaskRequest(_message.Message):
     NAMESPACES_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     PERSISTENT_BEFORE_MS_FIELD_NUMBER: _ClassVar[int]
+    UNREACHED_NODES_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
     task: str
     bytes_per_s: int
@@ -84,8 +85,9 @@ class RunTaskRequest(_message.Message):
     namespaces: _containers.RepeatedScalarFieldContainer[str]
     generation: int
     persistent_before_ms: int
+    unreached_nodes: _containers.RepeatedScalarFieldContainer[str]
     node: str
-    def __init__(self, task: _Optional[str] = ..., bytes_per_s: _Optional[int] = ..., backup: _Optional[str] = ..., is_quick: bool = ..., keep: _Optional[int] = ..., tenant: _Optional[str] = ..., overwritten_values: bool = ..., namespaces: _Optional[_Iterable[str]] = ..., generation: _Optional[int] = ..., persistent_before_ms: _Optional[int] = ..., node: _Optional[str] = ...) -> None: ...
+    def __init__(self, task: _Optional[str] = ..., bytes_per_s: _Optional[int] = ..., backup: _Optional[str] = ..., is_quick: bool = ..., keep: _Optional[int] = ..., tenant: _Optional[str] = ..., overwritten_values: bool = ..., namespaces: _Optional[_Iterable[str]] = ..., generation: _Optional[int] = ..., persistent_before_ms: _Optional[int] = ..., unreached_nodes: _Optional[_Iterable[str]] = ..., node: _Optional[str] = ...) -> None: ...
 
 class RunTaskResponse(_message.Message):
     __slots__ = ("progress", "outcome", "now_ms")
