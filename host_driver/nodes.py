@@ -245,7 +245,7 @@ def _done(task: str) -> str:
 def _later(task: str) -> str:
     if task == "erase":
         return " Run this again when it is back."
-    return " It clears itself when it is back."
+    return " It keeps its blocks until it has met another node, and then clears itself."
 
 
 @contextmanager

@@ -225,7 +225,9 @@ def _listed(counters: Mapping[str, int]) -> str:
 
 def _state(report: AgentReport) -> str:
     agent = report.agent
-    state = "draining, takes no new sessions" if agent["draining"] else "serving"
+    state = "starting" if report.is_starting and report.members else "serving"
+    if agent["draining"]:
+        state = "draining, takes no new sessions"
     if "blocks_withheld" in report.conditions:
         state = "fenced, takes no sessions"
     sessions, most = number(agent, "sessions"), number(agent, "max_sessions")

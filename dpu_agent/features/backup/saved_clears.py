@@ -44,7 +44,9 @@ class SavedClears:
         self._parts, self._missed, self._repository = parts, missed, repository
         self._log_id, self._writer = log_id, writer
         self._turn = asyncio.Lock()
-        self._saved: tuple[str, Mapping[str, int]] = "", {}
+        self._saved: tuple[str, Mapping[str, int], bool] = "", {}, False
+        self.has_seen_backups = False
+        """Until then, an empty target is new, and has nothing that a clear concerns."""
         self.failure = ""
         """The cause for which the target lacks a clear."""
 
@@ -71,9 +73,13 @@ class SavedClears:
             url = self._parts.config().backup.target
             removals = self._parts.agent.generations.record.removals
             try:
-                if url and removals and (url, removals) != self._saved:
+                if (
+                    url
+                    and removals
+                    and (due := (url, removals, self.has_seen_backups)) != self._saved
+                ):
                     await asyncio.to_thread(self._write, url, removals)
-                    self._saved = url, removals
+                    self._saved = due
                 self.failure = ""
             except KvlaneError as error:
                 self.failure = error.cause
@@ -81,6 +87,8 @@ class SavedClears:
 
     def _write(self, url: str, removals: Mapping[str, int]) -> None:
         repository, gap = self._repository(url), self._missed.gap
+        if not (self.has_seen_backups or gap.log_id or repository.ids()):
+            return
         repository.ids_to_restore()  # a bare mount point would take the copy, and lose it
         target = repository.target
         text = json.dumps({"format": _VERSION, "removals": {**removals}}).encode()

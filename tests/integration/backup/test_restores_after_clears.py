@@ -244,3 +244,11 @@ def test_a_clear_ends_without_its_target_and_is_saved_later(tmp_path, has_mount_
     with running(*both(target)) as agent, closing(ControlClient(agent.control, 60_000)) as control:
         assert all(counts(agent))
         wait_until(lambda: "clears/" in control.stats().conditions["restore_incomplete"])
+
+
+def test_a_clear_before_the_first_backup_is_no_trouble(tmp_path):
+    with running(*files_at(tmp_path / "files"), target_in(tmp_path / "target")) as agent:
+        fill(agent)
+        assert not run(agent, "clear --yes --persistent").get("notes")
+        with closing(ControlClient(agent.control, 60_000)) as control:
+            assert "backup_failed" not in control.stats().conditions

@@ -40,7 +40,7 @@ def kept(agent):
 
 def clear_and_store_anew(agent):
     (note,) = run(agent, "clear --yes --tenant=shop --persistent", 1)["notes"]
-    assert "clears itself when it is back" in note
+    assert "clears itself" in note
     PLAIN.store(agent, "shop", KEPT[:1])
 
 
