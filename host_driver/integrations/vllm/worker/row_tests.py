@@ -15,8 +15,8 @@ from host_driver.integrations.nonfinite import FloatLayout
 from kvlane.base.system.processors import usable_processors
 from kvlane.limits import MAX_TESTING_THREADS
 
-_LEAST_PART_BYTES = 4 << 20
-"""A shorter part of a batch is not worth a thread."""
+_LEAST_PART_BYTES = 8 << 20
+"""Each part takes the GIL from the model for about 0.1 ms."""
 
 
 class RowTests:
