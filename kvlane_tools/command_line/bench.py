@@ -52,6 +52,7 @@ _TRACED: dict[str, Callable[..., Report]] = {
 )
 @click.option("--inputs", type=options.FILE, help="YAML file with the model and prices for gains.")
 @click.option("--html", type=options.FILE, help="Write the report of gains to this file too.")
+@click.option("--only-gpu", is_flag=True, help="Run only the rows of gains for vLLM on a GPU.")
 @click.option("--only-sessions", is_flag=True, help="Run only the rows of gains for AI agents.")
 @click.option(
     "--only-paced",
@@ -96,6 +97,7 @@ def bench(  # noqa: PLR0913 - one for each option
     traces: tuple[Path, ...],
     inputs: Path | None,
     html: Path | None,
+    only_gpu: bool,
     only_sessions: bool,
     only_paced: tuple[str, ...],
     blocks: tuple[int, ...],
@@ -120,13 +122,14 @@ def bench(  # noqa: PLR0913 - one for each option
     _check_owner(name, scale.NAME, "--blocks", blocks)
     _check_owner(name, network.NAME, "--row", rows)
     _check_owner(name, ssd.NAME, "--part", parts)
+    _check_owner(name, gains.NAME, "--only-gpu", only_gpu)
     _check_owner(name, gains.NAME, "--only-sessions", only_sessions)
     _check_owner(name, gains.NAME, "--only-paced", only_paced)
-    if only_sessions and only_paced:
-        raise click.UsageError("--only-sessions and --only-paced exclude each other")
+    if only_gpu + only_sessions + bool(only_paced) > 1:
+        raise click.UsageError("--only-gpu, --only-sessions and --only-paced exclude each other")
     bench_hits.check_options(name)
     if name == gains.NAME:
-        _show_gains(rounds, traces, inputs, html, only_sessions, only_paced, form)
+        _show_gains(rounds, traces, inputs, html, only_gpu, only_sessions, only_paced, form)
         return
     if inputs or html:
         raise click.UsageError(f"--inputs and --html are for {gains.NAME} only")
@@ -173,6 +176,7 @@ def _show_gains(
     traces: tuple[Path, ...],
     inputs: Path | None,
     html: Path | None,
+    only_gpu: bool,
     only_sessions: bool,
     only_paced: tuple[str, ...],
     form: Form,
@@ -180,7 +184,9 @@ def _show_gains(
     given = load_file(GainsInputs, str(inputs), "--inputs") if inputs else GainsInputs()
     if html:
         check_can_write(html)
-    if only_sessions:
+    if only_gpu:
+        found = gains.run_on_gpu(rounds, _say, given)
+    elif only_sessions:
         found = gains.run_sessions(_say, given)
     elif only_paced:
         parts = paced.PARTS if ALL in only_paced else only_paced

@@ -29,6 +29,11 @@ class GainsInputs:
     model: str = setting("", "The model for vLLM, by name or folder; if empty, vLLM is not run.")
     engine_python: str = setting("", "A Python with vLLM and kvlane; if empty, this one.")
     engine_requests: int = setting(32, "Requests for vLLM.", minimum=2, maximum=10_000)
+    gpu_options: tuple[str, ...] = setting((), "More options for vLLM's server on a GPU.")
+    gpu_prompt_tokens: int = setting(8192, "The stored prompt there.", minimum=256, maximum=1 << 20)
+    gpu_store_bytes: int = setting(
+        8 << 30, "Memory of each store there.", unit=BYTES, minimum=64 << 20
+    )
     codec_figures: str = setting("", "A file with the output of kvlane codec compare --json.")
     profile: str = setting(DEFAULT_PROFILE, "The modelled engine, as for kvlane replay.")
     gpu_bytes: int = setting(320 * 10**9, "Memory of that engine's GPUs.", unit=BYTES, minimum=1)

@@ -56,7 +56,7 @@ class Side:
     """An engine and its store."""
 
     def __init__(self, shape: EngineShape, tier: Tier, undo: ExitStack) -> None:
-        self.server, self._tier = VllmServer(shape, tier, undo), tier
+        self.server, self._tier = VllmServer(shape.command(), tier, undo), tier
         self._clocks = ProcessClocks({})
         self._texts: dict[str, SessionText] = {}
         self._first_counts = EngineCounts(0, 0, 0)

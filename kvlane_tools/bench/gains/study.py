@@ -11,6 +11,7 @@ from kvlane.trace import Request, TraceReader
 from kvlane_tools.bench.gains import agents
 from kvlane_tools.bench.gains.claims import Gains, GainsInputs
 from kvlane_tools.bench.gains.engine import engine_claims
+from kvlane_tools.bench.gains.gpu import gpu_claims, gpu_of
 from kvlane_tools.bench.gains.serving import SessionStudy
 from kvlane_tools.bench.gains.session_claims import session_claims
 from kvlane_tools.bench.gains.traces import TraceClaims
@@ -66,6 +67,17 @@ def run_sessions(progress: Progress, inputs: GainsInputs) -> Gains:
     return Gains(inputs, session_claims(figures), sessions=figures)
 
 
+def run_on_gpu(rounds: int, progress: Progress, inputs: GainsInputs) -> Gains:
+    """Test only the claims about a GPU."""
+    if not inputs.model:
+        raise ConfigError("--only-gpu has nothing to run; name a model in --inputs")
+    if not (gpu := gpu_of(inputs)):
+        raise ConfigError(
+            f"the PyTorch of {inputs.python()} sees no GPU; name vLLM's Python as engine_python"
+        )
+    return Gains(inputs, gpu_claims(inputs, gpu, rounds, progress))
+
+
 def run(rounds: int, progress: Progress, paths: Sequence[Path], inputs: GainsInputs) -> Gains:
     """Test all claims. The first trace serves the engine and the models; files are read first."""
     gains, profile = Gains(inputs), load_profile(inputs.profile)
@@ -77,7 +89,10 @@ def run(rounds: int, progress: Progress, paths: Sequence[Path], inputs: GainsInp
     traces = traces or [(*_synthetic(), profile)]
     paced = _paced_study(inputs, PARTS, traces[0], progress) if inputs.paced else None
     judges = [TraceClaims(name, flatten(requests), gains, own) for name, requests, own in traces]
-    gains.claims += engine_claims(inputs, *traces[0][:2], progress)
+    if inputs.model and (gpu := gpu_of(inputs)):
+        gains.claims += gpu_claims(inputs, gpu, rounds, progress)
+    else:
+        gains.claims += engine_claims(inputs, *traces[0][:2], progress)
     progress("hit rates")
     for rows in zip(*[list(judge.hit_rates()) for judge in judges], strict=True):
         gains.claims += rows

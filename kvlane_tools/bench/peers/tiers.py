@@ -58,6 +58,11 @@ class TierStarter:
         connector = transfer_config("KvlaneConnector", settings, "host_driver.integrations.vllm")
         return Tier(connector, leaders={"agent": agent.pid})
 
+    def offloading(self) -> Tier:
+        """Return vLLM's own offloading to the engine's memory, which needs a GPU."""
+        settings = {"cpu_bytes_to_use": self.capacity_bytes}
+        return Tier(transfer_config("OffloadingConnector", settings))
+
     def lmcache(self, *options: str) -> Tier:
         """Start LMCache's server, with chunks of one block, in memory that the engine shares."""
         environment = {"PYTHONPATH": str(self._installed("lmcache")), **_LMCACHE_QUIET}

@@ -1,9 +1,9 @@
-"""vLLM's OpenAI server on one core, and a client that sends it several requests at once."""
+"""vLLM's OpenAI server, and a client that sends it several requests at once."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -17,13 +17,15 @@ from kvlane_tools.bench.peers.servers import LOOPBACK, GroupServer
 from kvlane_tools.bench.peers.tiers import Tier
 from kvlane_tools.ports import reserved_port
 
-_ENVIRONMENT = {
+_ON_ONE_CORE = {
     "VLLM_CPU_KVCACHE_SPACE": "1",
     # Threads and processes that spin for each other would count as work. So there is one thread,
     # and scheduler and worker share a process, as they do on one GPU.
     "VLLM_CPU_OMP_THREADS_BIND": "nobind",
     "OMP_NUM_THREADS": "1",
     "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
+}
+_ENVIRONMENT = {
     "VLLM_SERVER_DEV_MODE": "1",  # for /reset_prefix_cache
     "VLLM_HOST_IP": LOOPBACK,
     "GLOO_SOCKET_IFNAME": "lo",
@@ -36,9 +38,18 @@ _ANSWER_TIMEOUT_S = 600.0
 _ERROR_BYTES = 300
 
 
+class EngineCommand(NamedTuple):
+    """A server's start, without its port and connector."""
+
+    python: Path
+    model: str
+    options: Sequence[str]
+    environment: Mapping[str, str]
+
+
 @dataclass(frozen=True, slots=True)
 class EngineShape:
-    """An engine's model and sizes."""
+    """The model and sizes of an engine on one core."""
 
     python: Path
     model: str
@@ -46,6 +57,18 @@ class EngineShape:
     cache_blocks: int
     longest_tokens: int
     batch_requests: int
+
+    def command(self) -> EngineCommand:
+        """Return the start of such an engine."""
+        options = [
+            # With 16 bits an answer would depend on the other requests of its batch.
+            *("--dtype=float32", "--enforce-eager", "--seed=0"),
+            f"--block-size={self.block_tokens}",
+            f"--num-gpu-blocks-override={self.cache_blocks + 1}",  # vLLM keeps one block empty
+            f"--max-model-len={self.longest_tokens}",
+            f"--max-num-seqs={self.batch_requests}",
+        ]
+        return EngineCommand(self.python, self.model, options, _ON_ONE_CORE)
 
 
 class Completion(NamedTuple):
@@ -66,22 +89,18 @@ class EngineCounts(NamedTuple):
 class VllmServer:
     """A server that ``undo`` ends. Its calls raise ``OSError`` or ``RuntimeError``."""
 
-    def __init__(self, shape: EngineShape, tier: Tier, undo: ExitStack) -> None:
+    def __init__(self, engine: EngineCommand, tier: Tier, undo: ExitStack) -> None:
         """Begin the start; call ``wait_until_ready`` next."""
         self._port = undo.enter_context(reserved_port())
         command = [
-            *(str(shape.python), "-m", "vllm.entrypoints.openai.api_server"),
-            *(f"--host={LOOPBACK}", f"--port={self._port}", f"--model={shape.model}"),
-            # With 16 bits an answer would depend on the other requests of its batch.
-            *("--dtype=float32", "--enforce-eager", "--seed=0"),
-            f"--block-size={shape.block_tokens}",
-            f"--num-gpu-blocks-override={shape.cache_blocks + 1}",  # vLLM keeps one block empty
-            f"--max-model-len={shape.longest_tokens}",
-            f"--max-num-seqs={shape.batch_requests}",
+            *(str(engine.python), "-m", "vllm.entrypoints.openai.api_server"),
+            *(f"--host={LOOPBACK}", f"--port={self._port}", f"--model={engine.model}"),
+            *engine.options,
         ]
         if tier.connector:
             command.append(f"--kv-transfer-config={json.dumps({**tier.connector, **_TRANSFERS})}")
-        self.process = GroupServer("vLLM", command, {**_ENVIRONMENT, **tier.environment})
+        environment = {**_ENVIRONMENT, **engine.environment, **tier.environment}
+        self.process = GroupServer("vLLM", command, environment)
         undo.callback(self.process.close)
 
     def wait_until_ready(self) -> None:

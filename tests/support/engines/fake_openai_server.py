@@ -23,7 +23,7 @@ class Engine:
         self.own, self.stored, self.counts = {}, set(), Counter()
 
     def complete(self, body):
-        prompt, size = body["prompt"], int(OPTIONS["block-size"])
+        prompt, size = body["prompt"], int(OPTIONS.get("block-size", 16))
         self.counts["requests"] += 1
         if CONNECTOR == "dying" and self.counts["requests"] == 10:
             os._exit(1)
@@ -41,7 +41,7 @@ class Engine:
     def keep(self, blocks):
         for block in reversed(blocks):
             self.own[block] = self.own.pop(block, None)
-        for block in list(self.own)[: -int(OPTIONS["num-gpu-blocks-override"])]:
+        for block in list(self.own)[: -int(OPTIONS.get("num-gpu-blocks-override", 99))]:
             del self.own[block]
         if CONNECTOR not in (None, "deaf"):
             self.stored.update(blocks)
@@ -74,5 +74,7 @@ class Handler(BaseHTTPRequestHandler):
         self.wfile.write(text.encode())
 
 
-if __name__ == "__main__":
+if __name__ == "__main__" and sys.argv[1] == "-c":
+    print("a stand-in")  # for the GPU's name
+elif __name__ == "__main__":
     HTTPServer((OPTIONS["host"], int(OPTIONS["port"])), Handler).serve_forever()

@@ -1,6 +1,7 @@
-"""``kvlane bench gains --only-sessions``, against servers that stand in for vLLM."""
+"""``kvlane bench gains --only-sessions`` and ``--only-gpu``, against servers that stand in for vLLM."""
 
 import json
+import re
 import shlex
 import sys
 from pathlib import Path
@@ -8,6 +9,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from kvlane.errors import ConfigError
 from kvlane_tools.bench.peers import tiers
 from kvlane_tools.command_line.bench import bench
 from tests.support.engines import fake_openai_server
@@ -26,7 +28,7 @@ def serve(tmp_path, monkeypatch):
     python.chmod(0o755)
     (model := tmp_path / "model").mkdir()
 
-    def run(pcie="right", udp="right", **changed):
+    def run(pcie="right", udp="right", part="--only-sessions", **changed):
         names = {"pcie": pcie, "udp": udp}
         monkeypatch.setattr(
             tiers.TierStarter, "kvlane", lambda _, link: tiers.Tier({"kv_connector": names[link]})
@@ -34,7 +36,7 @@ def serve(tmp_path, monkeypatch):
         inputs = {"model": str(model), "engine_python": str(python), "sessions": str(trace)}
         inputs |= {"session_count": SESSIONS, "session_scale": 64, "session_rounds": 1, **changed}
         (path := tmp_path / "inputs.yaml").write_text(json.dumps(inputs))
-        options = ["gains", "--only-sessions", "--json", f"--inputs={path}"]
+        options = ["gains", part, "--rounds=1", "--json", f"--inputs={path}"]
         result = CliRunner().invoke(bench, options, catch_exceptions=False)
         assert not [log for log in model.iterdir() if Path("/proc", log.name).exists()]
         return json.loads(result.stdout)
@@ -93,3 +95,24 @@ def test_only_sessions_is_refused_without_sessions(name, cause):
     result = CliRunner().invoke(bench, [name, "--only-sessions"])
     assert result.exit_code
     assert cause in f"{result.output} {result.exception}"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("connector", "share"), [("right", 94), ("deaf", 0)])
+def test_the_gpus_rows_tell_how_much_each_side_has_loaded(serve, connector, share):
+    hit, misses = serve(connector, part="--only-gpu", gpu_prompt_tokens=256)["claims"]
+    assert re.findall(r"\((\d+) % loaded", hit["found"]) == ["0", f"{share}", "94"]
+    assert "on a stand-in" in hit["workload"]
+    assert {hit["holds"], misses["holds"]} <= {"yes", "no"}
+
+
+@pytest.mark.slow
+def test_the_gpus_rows_are_not_judged_without_kvlanes_side(serve):
+    hit, misses = serve("dying", part="--only-gpu", gpu_prompt_tokens=256)["claims"]
+    assert (hit["how"], misses["how"]) == ("not run", "not run")
+    assert hit["workload"].startswith("kvlane not run")
+
+
+def test_the_gpus_rows_refuse_a_python_without_a_gpu(serve):
+    with pytest.raises(ConfigError, match="sees no GPU"):
+        serve(part="--only-gpu", engine_python="/bin/false")
