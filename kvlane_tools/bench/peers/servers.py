@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shutil
 import signal
 import socket
@@ -47,9 +48,11 @@ class GroupServer(PeerProcess):
         raise PeerUnavailableError(f"{self._name} does not start; {self.last_output()}")
 
     def last_output(self) -> str:
-        """Quote the end of the log, for an error."""
-        tail = self._log.read_text(errors="replace")[-_LOG_TAIL_CHARS:]
-        return f"last output: {' '.join(tail.split())}"
+        """Quote the end of the log, after its first exception, which is usually the cause."""
+        log = self._log.read_text(errors="replace")
+        first = re.search(r"\b\w+Error: .{1,300}", log[:-_LOG_TAIL_CHARS])
+        cause = f"{first[0]}; " if first else ""
+        return f"{cause}last output: {' '.join(log[-_LOG_TAIL_CHARS:].split())}"
 
     def close(self) -> None:
         """End the server, and then every process that it has left behind."""

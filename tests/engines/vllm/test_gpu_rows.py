@@ -4,12 +4,18 @@ import sys
 
 import pytest
 
+from kvlane_tools.bench.gains import gpu
 from kvlane_tools.bench.gains.claims import GainsInputs
-from kvlane_tools.bench.gains.gpu import gpu_claims, gpu_of
+from kvlane_tools.bench.peers.interface import PeerUnavailableError
+
+
+def refuse(_starter):
+    raise PeerUnavailableError("it needs a GPU")
 
 
 @pytest.mark.slow
-def test_a_hit_is_loaded_and_the_offloading_that_needs_a_gpu_is_named(model):
+def test_a_hit_is_loaded_and_a_side_that_does_not_start_is_named(model, monkeypatch):
+    monkeypatch.setitem(gpu._TIERS, gpu._OFFLOADING, refuse)
     inputs = GainsInputs(
         model=str(model),
         engine_python=sys.executable,
@@ -17,8 +23,8 @@ def test_a_hit_is_loaded_and_the_offloading_that_needs_a_gpu_is_named(model):
         gpu_prompt_tokens=512,
         gpu_store_bytes=256 << 20,
     )
-    assert not gpu_of(inputs)
-    hit, misses = gpu_claims(inputs, "a processor", 1, print)
+    assert not gpu.gpu_of(inputs)
+    hit, misses = gpu.gpu_claims(inputs, "a processor", 1, print)
     assert (hit.how, hit.holds, misses.how) == ("measured", "undecided", "measured"), hit
     assert "(94 % loaded)" in hit.found
     assert "vLLM's offloading not run" in hit.found

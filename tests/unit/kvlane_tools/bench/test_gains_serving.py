@@ -1,4 +1,4 @@
-"""``kvlane bench gains --only-sessions`` and ``--only-gpu``, against servers that stand in for vLLM."""
+"""``kvlane bench gains --only-sessions`` and ``--only-gpu``, against stand-ins for vLLM."""
 
 import json
 import re
