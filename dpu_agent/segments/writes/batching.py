@@ -20,7 +20,7 @@ from kvlane.kernels.native.records import Address
 
 BATCH_BYTES = 32 << 20
 """The payload limit of a batch that joins runs."""
-RUN_BYTES = 128 << 20
+RUN_BYTES = 512 << 20
 """That of a batch with one run, such as a demotion in a surge. Each batch costs Python the same,
 and the run's caller waits for all of it anyway. Parity is the exception: a thread encodes each
 batch, so short ones use more cores."""

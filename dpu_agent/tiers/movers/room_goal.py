@@ -13,7 +13,7 @@ from dpu_agent.tiers.movers.eviction import kept_bytes, reserve_bytes
 
 _LEAST_BATCH, _USUAL_BATCH, _BATCH_BYTES = 16, 128, 8 << 20
 """The victims that are chosen and written together: as many usual blocks as have so many bytes."""
-_LONGEST_BATCH, _LONGEST_BATCH_BYTES = 1000, 128 << 20
+_LONGEST_BATCH, _LONGEST_BATCH_BYTES = 1000, 512 << 20
 """The limits in a surge. The store's lock is held for a whole batch."""
 _TIER_PART, _SURGE_PART = 4, 2
 """A batch has at most these parts of the tier, and of the bytes that the surge has demoted."""
