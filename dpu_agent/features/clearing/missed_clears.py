@@ -90,10 +90,9 @@ class MissedClears:
     async def repeat_for(self, identity: int, *, is_serving: bool) -> None:
         """Like ``repeat``, for the clears that name this node as away."""
         async with self._turn:
-            generations = self._parts.agent.generations
+            generations, repeated = self._parts.agent.generations, {*self.gap.repeated}
             for text, stamp_ms in generations.record.removals.items():
-                name = f"{text} at {stamp_ms}"
-                if missing_node(text) != identity or name in self.gap.repeated:
+                if missing_node(text) != identity or (name := f"{text} at {stamp_ms}") in repeated:
                     continue
                 taken = parse_removal(text).as_of(stamp_ms)
                 if not is_serving:
