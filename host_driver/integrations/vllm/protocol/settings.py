@@ -28,7 +28,7 @@ class ConnectorSettings(EngineSettings):
     by_layer: bool = False
     """Compute a prompt while its layers arrive. The step's other requests wait for them too."""
     staging_bytes: int = 256 << 20
-    """Pinned memory for saves, and half as much again for loads. Each holds four blocks at least."""
+    """Pinned memory for saves; loads take half as much. Each holds four blocks at least."""
     split_heads: bool = False
     """Store each KV head by itself, so that engines of any tensor parallelism share blocks."""
     compute_if_faster: bool = True
