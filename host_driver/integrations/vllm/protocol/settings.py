@@ -27,8 +27,11 @@ class ConnectorSettings(EngineSettings):
     """The longest that a request waits while none of its blocks arrives. It then computes them."""
     by_layer: bool = False
     """Compute a prompt while its layers arrive. The step's other requests wait for them too."""
-    staging_bytes: int = 256 << 20
-    """Pinned memory for saves; loads take half as much. Each holds four blocks at least."""
+    staging_bytes: int = 128 << 20
+    """Pinned memory for loads, and the same again for saves. Each holds four blocks at least.
+
+    Twice as much spares the GIL, but delays short loads on a slow link.
+    """
     split_heads: bool = False
     """Store each KV head by itself, so that engines of any tensor parallelism share blocks."""
     compute_if_faster: bool = True

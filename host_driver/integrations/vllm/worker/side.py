@@ -41,13 +41,9 @@ class WorkerSide:
         self.figures = Figures()
         self._generation = Generation()
         widest = max(caches, key=lambda cache: cache.block_bytes)
-
-        def new_staged(nbytes: int) -> StagedCache:
-            new_memory = partial(widest.new_staging, nbytes // BUFFERS)
-            return StagedCache(caches, by_group, link, new_memory)
-
-        # Long batches spare the GIL, but a short load waits behind those of other loads.
-        loading = new_staged(settings.staging_bytes // 2)
+        new_memory = partial(widest.new_staging, settings.staging_bytes // BUFFERS)
+        new_staged = partial(StagedCache, caches, by_group, link, new_memory)
+        loading = new_staged()
         self._keys = loading.keys
         self._mover = Mover([link])
         self.loads: Loader | LayerLoader
@@ -58,7 +54,7 @@ class WorkerSide:
         else:
             self.loads = Loader(self._mover, loading, self.figures)
         drops = NonfiniteDrops(link.report_nonfinite)
-        self.saver = Saver(self._mover, new_staged(settings.staging_bytes), self.figures, drops)
+        self.saver = Saver(self._mover, new_staged(), self.figures, drops)
 
     def take_generations(self) -> list[Generation]:
         """Return the link's generation if that has risen."""
