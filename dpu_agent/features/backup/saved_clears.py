@@ -45,10 +45,14 @@ class SavedClears:
         self._log_id, self._writer = log_id, writer
         self._turn = asyncio.Lock()
         self._saved: tuple[str, Mapping[str, int], bool] = "", {}, False
-        self.has_seen_backups = False
+        self._has_seen_backups = False
         """Until then, an empty target is new, and has nothing that a clear concerns."""
         self.failure = ""
         """The cause for which the target lacks a clear."""
+
+    def note_backups(self) -> None:
+        """Note that the target has had backups. Any thread may call."""
+        self._has_seen_backups = True
 
     async def keep_saving(self) -> None:
         """Follow the record and the setting, for ever."""
@@ -76,7 +80,7 @@ class SavedClears:
                 if (
                     url
                     and removals
-                    and (due := (url, removals, self.has_seen_backups)) != self._saved
+                    and (due := (url, removals, self._has_seen_backups)) != self._saved
                 ):
                     await asyncio.to_thread(self._write, url, removals)
                     self._saved = due
@@ -87,7 +91,7 @@ class SavedClears:
 
     def _write(self, url: str, removals: Mapping[str, int]) -> None:
         repository, gap = self._repository(url), self._missed.gap
-        if not (self.has_seen_backups or gap.log_id or repository.ids()):
+        if not (self._has_seen_backups or gap.log_id or repository.ids()):
             return
         repository.ids_to_restore()  # a bare mount point would take the copy, and lose it
         target = repository.target

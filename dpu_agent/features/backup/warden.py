@@ -207,7 +207,8 @@ class Warden:
                 with self._looking:
                     self._log_ids = repository.log_ids(self._log_ids)
                     self._own.follow(self._log_ids, repository.ids(VERIFIED))
-                    self.clears.has_seen_backups |= bool(self._log_ids)
+                    if self._log_ids:
+                        self.clears.note_backups()
                 self._spare_backup(repository)
             self._note("look", None)
         except KvlaneError as error:

@@ -28,7 +28,7 @@ def test_a_silent_target_does_not_hold_up_a_clear(tmp_path, monkeypatch):
         agent, loop = SimpleNamespace(generations=generations), asyncio.get_running_loop()
         parts = SimpleNamespace(agent=agent, config=lambda: config, loop=loop)
         saved = saved_clears.SavedClears(parts, SimpleNamespace(gap=Gap()), repository, log_id, "w")
-        saved.has_seen_backups = True
+        saved.note_backups()
         try:
             assert "slow to answer" in (await asyncio.to_thread(saved.save_briefly))[0]
         finally:
