@@ -66,7 +66,7 @@ class DriverConfig:
     and stops while other threads keep the core busy. 0 sleeps at once.
 
     ``threads``: the threads at each end that move a large call. 0 takes as many as this process
-    has processors, up to 8, while that measures faster. Any other number is always used.
+    has processors, up to 8, while that measures faster. 1 to 16 fixes their number.
 
     ``verify_checksums``: sum every block (CRC-32) before a store and after a retrieve, and compare
     with the agent.

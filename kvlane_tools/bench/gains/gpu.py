@@ -13,6 +13,7 @@ from random import Random
 from statistics import median
 from typing import NamedTuple
 
+from kvlane.errors import ConfigError
 from kvlane_tools.bench.gains.claims import MEASURED, GainClaim, GainsInputs, not_run, verdict
 from kvlane_tools.bench.gains.sessions import WORDS
 from kvlane_tools.bench.peers.interface import PeerUnavailableError
@@ -45,9 +46,16 @@ class SideFigures(NamedTuple):
 
 
 def gpu_of(inputs: GainsInputs) -> str:
-    """Return the name of the GPU that the engine's Python sees; empty if it sees none."""
+    """Return the name of the GPU that the engine's Python sees, or raise ``ConfigError``."""
     command = [str(inputs.python()), "-c", _NAME_GPU]
-    return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if done.returncode:
+        said = done.stderr.strip().rpartition("\n")[2]
+        raise ConfigError(
+            f"{command[0]} sees no GPU ({said!r}); run this on a machine with one, and name a "
+            f"Python with vLLM's build for it as engine_python"
+        )
+    return done.stdout.strip()
 
 
 def gpu_claims(inputs: GainsInputs, gpu: str, rounds: int, progress: Progress) -> list[GainClaim]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
@@ -71,11 +72,7 @@ def run_on_gpu(rounds: int, progress: Progress, inputs: GainsInputs) -> Gains:
     """Test only the claims about a GPU."""
     if not inputs.model:
         raise ConfigError("--only-gpu has nothing to run; name a model in --inputs")
-    if not (gpu := gpu_of(inputs)):
-        raise ConfigError(
-            f"the PyTorch of {inputs.python()} sees no GPU; name vLLM's Python as engine_python"
-        )
-    return Gains(inputs, gpu_claims(inputs, gpu, rounds, progress))
+    return Gains(inputs, gpu_claims(inputs, gpu_of(inputs), rounds, progress))
 
 
 def run(rounds: int, progress: Progress, paths: Sequence[Path], inputs: GainsInputs) -> Gains:
@@ -89,7 +86,10 @@ def run(rounds: int, progress: Progress, paths: Sequence[Path], inputs: GainsInp
     traces = traces or [(*_synthetic(), profile)]
     paced = _paced_study(inputs, PARTS, traces[0], progress) if inputs.paced else None
     judges = [TraceClaims(name, flatten(requests), gains, own) for name, requests, own in traces]
-    if inputs.model and (gpu := gpu_of(inputs)):
+    gpu = ""
+    with suppress(ConfigError):
+        gpu = inputs.model and gpu_of(inputs)
+    if gpu:
         gains.claims += gpu_claims(inputs, gpu, rounds, progress)
     else:
         gains.claims += engine_claims(inputs, *traces[0][:2], progress)

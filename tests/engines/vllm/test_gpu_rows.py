@@ -4,6 +4,7 @@ import sys
 
 import pytest
 
+from kvlane.errors import ConfigError
 from kvlane_tools.bench.gains import gpu
 from kvlane_tools.bench.gains.claims import GainsInputs
 from kvlane_tools.bench.peers.interface import PeerUnavailableError
@@ -23,7 +24,8 @@ def test_a_hit_is_loaded_and_a_side_that_does_not_start_is_named(model, monkeypa
         gpu_prompt_tokens=512,
         gpu_store_bytes=256 << 20,
     )
-    assert not gpu.gpu_of(inputs)
+    with pytest.raises(ConfigError, match=r"sees no GPU \(.*Error"):
+        gpu.gpu_of(inputs)
     hit, misses = gpu.gpu_claims(inputs, "a processor", 1, print)
     assert (hit.how, hit.holds, misses.how) == ("measured", "undecided", "measured"), hit
     assert "(94 % loaded)" in hit.found
