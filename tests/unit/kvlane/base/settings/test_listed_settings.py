@@ -52,6 +52,7 @@ VALUES = {
     "weights": ["14", "14", "14", "15", "15", "14", "14", "0"],
     "sources": ["h1", "h2"],
     "settings": ["a.b=1", "a.c=2"],
+    "gpu_options": ["--enforce-eager", "--seed=1"],
 }
 """Values for each setting that takes several, by its last name."""
 
