@@ -110,7 +110,7 @@ def _highest_of(ours: Mapping[str, int], theirs: Mapping[str, int]) -> dict[str,
 
 
 class Generations:
-    """An agent's record, with its files. ``learn`` and ``advance`` block, in any thread."""
+    """An agent's record, with its files. Its changes block, in any thread."""
 
     def __init__(self, folders: Iterable[Path | None] = ()) -> None:
         """Each of the ``folders`` gets a mirror."""
@@ -160,6 +160,10 @@ class Generations:
             if self.record != former:
                 self._write()
             return {name for name, _ in self.record.by_name.items() - former.by_name.items()}
+
+    def add(self, removals: Mapping[str, int]) -> None:
+        """Merge some removals."""
+        self.learn(Record(self.record.start_ms, {}, removals))
 
     def advance(self, names: Collection[str], least: int) -> bool:
         """Give names a new generation. Return False if the files keep a record that lacks it.

@@ -62,6 +62,8 @@ MAX_OWNER_NAMES = 1 << 15
 """The names in ``owners.log``. The blocks of further namespaces record only their tenant."""
 MAX_CLEARED_NAMES = 4096
 """The tenants and namespaces with a generation of their own. One more raises that of all."""
+MAX_UNREPEATED_NAMES = MAX_CLEARED_NAMES // 2
+"""The record's entries since a node's oldest open miss. The other half is for their repeats."""
 FOREIGN_TRANSFER_WAIT_S = 10
 """Time for which a reset of vLLM waits for another connector's transfers and held requests."""
 MAX_DOUBTFUL_HITS = 32

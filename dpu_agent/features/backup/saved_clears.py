@@ -11,19 +11,22 @@ import asyncio
 import json
 import re
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from hashlib import sha256
 
-from dpu_agent.base.mirrored_file import MAX_FILE_BYTES
+from dpu_agent.base.mirrored_file import MAX_FILE_BYTES, FileFormat, MirroredFile
 from dpu_agent.core.feature import AgentParts
-from dpu_agent.core.generations import Record
 from dpu_agent.features.backup.repository import Repository
 from dpu_agent.features.backup.targets import BackupTarget
 from dpu_agent.features.clearing.missed_clears import MissedClears
+from dpu_agent.tiers.ssd.nvme import readable_directories
 from kvlane.errors import KvlaneError, StorageFormatError
+from kvlane.limits import MAX_CLEARED_NAMES
 
 CLEARS = "clears"
 _NAME = re.compile(r"(?P<log>[0-9a-f]{32})(\.(?P<until_ms>[0-9]{1,20})\.\w+)?")
 _VERSION = 1
+_USED = FileFormat("backup-target.json", version=1, first_with_checksum=1)
 _LOOK_EVERY_S, _RETRY_S = 0.5, 5.0
 _CLEAR_WAITS_S = 2.0
 _GROWTH_BYTES = 4 << 20
@@ -44,15 +47,26 @@ class SavedClears:
         self._parts, self._missed, self._repository = parts, missed, repository
         self._log_id, self._writer = log_id, writer
         self._turn = asyncio.Lock()
-        self._saved: tuple[str, Mapping[str, int], bool] = "", {}, False
-        self._has_seen_backups = False
-        """Until then, an empty target is new, and has nothing that a clear concerns."""
+        self._saved: tuple[str, Mapping[str, int], str] = "", {}, ""
+        self._newest = ""
+        folders = readable_directories(parts.config().nvme).split(":")
+        self._used_file = MirroredFile(_USED, folders, lambda saved: str(saved["target"]))
+        parts.agent.mirrored.each.append(self._used_file)
+        self._used = parts.config().backup.target
+        """The target that has had backups. Another empty one is new, and no clear concerns it."""
+        with suppress(StorageFormatError):
+            self._used = max(self._used_file.read(), default="")
+        if self._used:
+            self._used_file.write({"target": self._used})
         self.failure = ""
         """The cause for which the target lacks a clear."""
 
-    def note_backups(self) -> None:
-        """Note that the target has had backups. Any thread may call."""
-        self._has_seen_backups = True
+    def note_backups(self, url: str, newest: str) -> None:
+        """Note a target's newest backup. Another may tell of another mount. This blocks."""
+        self._newest = newest
+        if url != self._used:
+            self._used = url
+            self._used_file.write({"target": url})
 
     async def keep_saving(self) -> None:
         """Follow the record and the setting, for ever."""
@@ -77,11 +91,7 @@ class SavedClears:
             url = self._parts.config().backup.target
             removals = self._parts.agent.generations.record.removals
             try:
-                if (
-                    url
-                    and removals
-                    and (due := (url, removals, self._has_seen_backups)) != self._saved
-                ):
+                if url and removals and (due := (url, removals, self._newest)) != self._saved:
                     await asyncio.to_thread(self._write, url, removals)
                     self._saved = due
                 self.failure = ""
@@ -91,7 +101,7 @@ class SavedClears:
 
     def _write(self, url: str, removals: Mapping[str, int]) -> None:
         repository, gap = self._repository(url), self._missed.gap
-        if not (self._has_seen_backups or gap.log_id or repository.ids()):
+        if not (url == self._used or gap.log_id or repository.ids()):
             return
         repository.ids_to_restore()  # a bare mount point would take the copy, and lose it
         target = repository.target
@@ -113,10 +123,12 @@ class SavedClears:
                     continue
                 if backup_ms <= int(found["until_ms"] or backup_ms):
                     try:
-                        removals = _read(target, name, nbytes)
-                        generations.learn(Record(generations.record.start_ms, {}, removals))
+                        generations.add(_read(target, name, nbytes))
                     except StorageFormatError as error:
                         damage = str(error)
+        ends_ms = generations.record.removals.values()
+        if len(ends_ms) >= MAX_CLEARED_NAMES and min(ends_ms) > backup_ms:
+            return "the backup is older than the record of clears, so cleared blocks may be back"
         return damage
 
 

@@ -202,13 +202,13 @@ class Warden:
     def _look(self) -> None:
         """List the target for this agent's newest backups; spare one after a loss."""
         try:
-            if self.parts.config().backup.target:
-                repository = self.repository()
+            if url := self.parts.config().backup.target:
+                repository = self.repository(url)
                 with self._looking:
                     self._log_ids = repository.log_ids(self._log_ids)
                     self._own.follow(self._log_ids, repository.ids(VERIFIED))
                     if self._log_ids:
-                        self.clears.note_backups()
+                        self.clears.note_backups(url, max(self._log_ids))
                 self._spare_backup(repository)
             self._note("look", None)
         except KvlaneError as error:

@@ -13,7 +13,6 @@ from threading import Event
 from typing import Protocol
 
 from dpu_agent.core.feature import AgentParts, Feature
-from dpu_agent.core.generations import Record
 from dpu_agent.core.long_tasks import LongTask
 from dpu_agent.features.clearing.customer_blocks import names_around
 from dpu_agent.features.clearing.erasure import erase
@@ -50,8 +49,15 @@ class OtherNodes(Protocol):
     def run_there(self, request: RunTaskRequest, identity: str, advance: Advance) -> TaskOutcome:
         """Run a task at the node that its request names, for an administrator's identity."""
 
-    def misses(self, taken: Taken, unreached: Collection[str]) -> dict[str, int]:
-        """Return the record's entries for the nodes that are away, or at some addresses."""
+
+class Absences(Protocol):
+    """The nodes that miss a clear: those that are away, and those at some addresses."""
+
+    def require_room(self, taken: Taken, unreached: Collection[str]) -> None:
+        """Raise ``CapacityError`` if a clear could displace a miss that a node has yet to run."""
+
+    async def note_misses(self, taken: Taken, unreached: Collection[str]) -> None:
+        """Add their misses to the record."""
 
 
 def requests_to_repeat(taken: Taken, generation: int) -> tuple[RunTaskRequest, RunTaskRequest]:
@@ -76,6 +82,7 @@ class Clearing(Feature):
         self.starters: dict[str, StartTask] = dict.fromkeys(_TASKS, self._start)
         """The tasks of clears and erasures, by name. Only these pass from node to node."""
         self._others: OtherNodes | None = None
+        self._absences: Absences | None = None
         self.missed = MissedClears(parts)
         self._save_record: Callable[[], Iterable[str]] = tuple
 
@@ -87,9 +94,9 @@ class Clearing(Feature):
         """Have each removal's thread call a later feature, which returns notes for the outcome."""
         self._save_record = save
 
-    def join(self, others: OtherNodes) -> None:
+    def join(self, others: OtherNodes, absences: Absences) -> None:
         """Pass tasks on to the other nodes of a cluster, and record which of them miss a clear."""
-        self._others = others
+        self._others, self._absences = others, absences
 
     def start_task(self, request: RunTaskRequest, identity: str) -> LongTask:
         """Begin an administrator's task, here or at the node that it names."""
@@ -124,6 +131,8 @@ class Clearing(Feature):
             if taken.all_persistent or request.persistent_before_ms > _LATEST_MS:
                 raise ConfigError("persistent_before_ms is for a clear of cache; pass a Unix time")
             taken = Taken(scope, persistent_before_ms=request.persistent_before_ms)
+        elif self._absences is not None:
+            self._absences.require_room(taken, request.unreached_nodes)
         if name != task:
             return tasks.start(_PAUSE, name, partial(self._pause, task, taken), 0)
         if request.generation > _HIGHEST_GENERATION:
@@ -172,21 +181,24 @@ class Clearing(Feature):
                 parts.on_loop(parts.agent.replicas.restrict_sends(None))
         return TaskOutcome()
 
+    def _note_misses(self, taken: Taken, request: RunTaskRequest) -> None:
+        if self._absences is not None:
+            self.parts.on_loop(self._absences.note_misses(taken, request.unreached_nodes))
+
     def _remove(self, request: RunTaskRequest, taken: Taken, advance: Advance) -> TaskOutcome:
         task, generation = request.task, request.generation or self.parts.environment.wall_ms()
         pause, scope = self._pauses.get((task, taken)), taken.scope
         generations = self.parts.agent.generations
         with engines_kept_out(self.parts, fenced := self._fenced_by(scope)):
             is_durable = generations.advance(fenced, generation)
+            self._note_misses(taken, request)  # one may return during the walk
             if task == _ERASE:
                 outcome = erase(self.parts, blocks_in(self.parts, scope), advance)
             else:
                 outcome = self._removal(task, taken).run(advance)
+            self._note_misses(taken, request)
             # A backup that began before this moment may have the blocks.
-            ends_ms = dict.fromkeys(taken.texts(), self.parts.environment.wall_ms())
-            if self._others is not None:
-                ends_ms |= self._others.misses(taken, request.unreached_nodes)
-            generations.learn(Record(generations.record.start_ms, {}, ends_ms))
+            generations.add(dict.fromkeys(taken.texts(), self.parts.environment.wall_ms()))
             # An engine would not save a block that its agent still finds at this one.
             self.parts.on_loop(self.parts.agent.replicas.withdraw_losses())
         if pause is not None:

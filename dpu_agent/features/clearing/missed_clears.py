@@ -10,17 +10,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable
+from collections.abc import Collection
 from functools import partial
 from typing import Any, NamedTuple
 
 from dpu_agent.base.key_set import KeySet
 from dpu_agent.base.mirrored_file import FileFormat, MirroredFile
 from dpu_agent.core.feature import AgentParts
-from dpu_agent.core.generations import Record
 from dpu_agent.features.clearing.finding import blocks_in
 from dpu_agent.features.clearing.removal import Removal
-from dpu_agent.features.clearing.scope import Taken, missing_node, parse_removal
+from dpu_agent.features.clearing.scope import Miss, Taken, is_miss, misses_in, parse_removal
 from dpu_agent.segments.requests import Advance
 from dpu_agent.tiers.ssd.nvme import readable_directories
 from kvlane.control.v1.durability_pb2 import TaskOutcome
@@ -58,6 +57,8 @@ class MissedClears:
         self._file = MirroredFile(_FORMAT, folders, _parse)
         parts.agent.mirrored.each.append(self._file)
         self.gap, self.once_persistent = Gap(), KeySet()
+        self.run_here: set[str] = set()
+        """The removals that this node has run since it came to owe them."""
         try:
             self.gap = max(self._file.read(), default=self.gap, key=_progress_of)
         except StorageFormatError as error:
@@ -90,18 +91,29 @@ class MissedClears:
     async def repeat_for(self, identity: int, *, is_serving: bool) -> None:
         """Like ``repeat``, for the clears that name this node as away."""
         async with self._turn:
-            generations, repeated = self._parts.agent.generations, {*self.gap.repeated}
-            for text, stamp_ms in generations.record.removals.items():
-                if missing_node(text) != identity or (name := f"{text} at {stamp_ms}") in repeated:
-                    continue
-                taken = parse_removal(text).as_of(stamp_ms)
+            repeated = {*self.gap.repeated}
+            for miss in (each for each in self._misses_of(identity) if each.name not in repeated):
+                texts = miss.taken.texts()
                 if not is_serving:
-                    await self._run(taken)
+                    await self._run(miss.taken)
                     # A backup that this node has made since the clear has the blocks.
-                    ends_ms = dict.fromkeys(taken.texts(), self._parts.environment.wall_ms())
-                    ended = Record(generations.record.start_ms, {}, ends_ms)
-                    await asyncio.to_thread(generations.learn, ended)
-                await self._note(name, taken.texts() if is_serving else ())
+                    ends_ms = dict.fromkeys(texts, self._parts.environment.wall_ms())
+                    await asyncio.to_thread(self._parts.agent.generations.add, ends_ms)
+                await self._note(miss.name, texts if is_serving or miss.is_of_earlier else ())
+                if not is_serving:
+                    self.run_here.update(texts)
+
+    def repeated_ms(self, identity: int) -> int:
+        """Return the stamp up to which this node has run the clears that it has missed."""
+        repeated, due, until_ms = {*self.gap.repeated}, {*self.gap.owed} - self.run_here, 0
+        for miss in self._misses_of(identity):
+            if miss.name not in repeated or due.intersection(miss.taken.texts()):
+                return miss.stamp_ms - 1
+            until_ms = miss.stamp_ms
+        return until_ms
+
+    def _misses_of(self, identity: int) -> list[Miss]:
+        return misses_in(self._parts.agent.generations.record.removals).get(identity, [])
 
     async def settle(self, text: str) -> None:
         """Note that all nodes have run an owed removal."""
@@ -111,14 +123,15 @@ class MissedClears:
     def _next_after_backup(self) -> tuple[str, int] | None:
         gap, removals = self.gap, self._parts.agent.generations.record.removals
         left = (e for e in removals.keys() - gap.repeated if gap.has(removals[e]))
-        return min(((e, removals[e]) for e in left if not missing_node(e)), default=None)
+        return min(((e, removals[e]) for e in left if not is_miss(e)), default=None)
 
     async def _run(self, taken: Taken) -> None:
         work = partial(self._remove, taken)
         await asyncio.shield(self._parts.tasks.start("missed clear", name_of(taken), work, 0).ended)
 
-    async def _note(self, name: str, owed: Iterable[str]) -> None:
+    async def _note(self, name: str, owed: Collection[str]) -> None:
         """The record is bounded, so an older name does not come again."""
+        self.run_here.difference_update(owed)
         repeated = (*self.gap.repeated, name)[-2 * MAX_CLEARED_NAMES :]
         await self._save(self.gap._replace(repeated=repeated, owed=(*self.gap.owed, *owed)))
 

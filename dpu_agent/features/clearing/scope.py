@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-_MISSED = re.compile(r"\Amissed by ([0-9]+), ")
+_EARLIER = " of 0.4.0"
+_MISSED = re.compile(rf"\Amissed by ([0-9]+)({re.escape(_EARLIER)})?, ")
 
 
 class Scope(NamedTuple):
@@ -21,6 +22,14 @@ class Scope(NamedTuple):
         return self.namespaces or [self.tenant]
 
 
+class Absent(NamedTuple):
+    """A node that misses a clear."""
+
+    identity: int
+    is_earlier: bool
+    """It has release 0.4.0, which hands out the cleared blocks until its upgrade."""
+
+
 class Taken(NamedTuple):
     """The blocks that a clear takes: the cache of a scope, and none, all or its old persistent."""
 
@@ -29,9 +38,9 @@ class Taken(NamedTuple):
     persistent_before_ms: int | None = None
     """Only a repeat has it."""
 
-    def texts(self, missed_by: int = 0) -> list[str]:
-        """Return the record's texts for this removal, or for its miss by a node's identity."""
-        kind = f"missed by {missed_by}, " if missed_by else ""
+    def texts(self, absent: Absent | None = None) -> list[str]:
+        """Return the record's texts for this removal, or for its miss by a node."""
+        kind = f"missed by {absent.identity}{_EARLIER * absent.is_earlier}, " if absent else ""
         kind += "all" if self.all_persistent else "cache"
         if self.persistent_before_ms:
             kind += f" and older than {self.persistent_before_ms}"
@@ -44,10 +53,36 @@ class Taken(NamedTuple):
         return Taken(self.scope, persistent_before_ms=before_ms)
 
 
-def missing_node(text: str) -> int:
-    """Return the ``missed_by`` of one of ``Taken.texts``."""
-    found = _MISSED.match(text)
-    return int(found[1]) if found else 0
+class Miss(NamedTuple):
+    """An entry of the record for a node that has missed a clear."""
+
+    stamp_ms: int
+    text: str
+    is_of_earlier: bool
+
+    @property
+    def name(self) -> str:
+        """Tells it from the same clear at another time."""
+        return f"{self.text} at {self.stamp_ms}"
+
+    @property
+    def taken(self) -> Taken:
+        """Its repeat."""
+        return parse_removal(self.text).as_of(self.stamp_ms)
+
+
+def is_miss(text: str) -> bool:
+    """Return whether one of ``Taken.texts`` names a node."""
+    return bool(_MISSED.match(text))
+
+
+def misses_in(removals: Mapping[str, int]) -> dict[int, list[Miss]]:
+    """Return a record's misses by their nodes' identities, oldest first."""
+    misses: dict[int, list[Miss]] = {}
+    for text in sorted(removals, key=removals.__getitem__):
+        if found := _MISSED.match(text):
+            misses.setdefault(int(found[1]), []).append(Miss(removals[text], text, bool(found[2])))
+    return misses
 
 
 def parse_removal(text: str) -> Taken:

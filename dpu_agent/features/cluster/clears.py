@@ -11,17 +11,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection
 from contextlib import ExitStack, closing, suppress
 from hashlib import blake2b
 
-from dpu_agent.cluster.limits import MS
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.core.generations import ALL, Record
 from dpu_agent.features.clearing.feature import Clearing, requests_to_repeat
 from dpu_agent.features.clearing.fence import end_engines
-from dpu_agent.features.clearing.missed_clears import name_of
+from dpu_agent.features.clearing.missed_clears import Gap, name_of
 from dpu_agent.features.clearing.scope import Taken, parse_removal
+from dpu_agent.features.cluster.absent_nodes import AbsentNodes
 from dpu_agent.features.cluster.transport.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.features.cluster.transport.sockets import PEER_ERRORS, Channel, reason_of
 from dpu_agent.security.guard import OK
@@ -48,10 +47,11 @@ def _digest_of(record: Record) -> int:
 class SharedRecord:
     """Lives on the agent's loop. Engines wait for its first round, or they might miss a clear."""
 
-    def __init__(self, parts: AgentParts, edge: Edge) -> None:
+    def __init__(self, parts: AgentParts, edge: Edge, absent: AbsentNodes) -> None:
+        self._absent = absent
         self._agent, self._generations, self._edge = parts.agent, parts.agent.generations, edge
         self._roster, self._missed = edge.node.roster, parts.feature(Clearing).missed
-        self._announced: Record | None = None
+        self._announced: tuple[Record, Gap, int] | None = None
         self._merged: set[int] = set()
         """The digests of other members' present records that this one contains."""
         self._unshared = ExitStack()
@@ -80,15 +80,22 @@ class SharedRecord:
             await asyncio.sleep(_ROUND_S)
         await self._missed.repeat(will_serve=True)
         await self._missed.repeat_for(self._roster.me.identity, is_serving=False)
+        self._announce()
 
     async def _brief_round(self) -> None:
         with suppress(TimeoutError):
             await asyncio.wait_for(asyncio.shield(self._edge.spawn(self._round())), _FIRST_ROUND_S)
 
     def _announce(self) -> None:
-        if (record := self._generations.record) != self._announced:
-            self._announced = record
-            self._roster.announce(self._edge.now_ns(), clears_digest=_digest_of(record))
+        record, missed = self._generations.record, self._missed
+        if (state := (record, missed.gap, len(missed.run_here))) != self._announced:
+            self._announced = state
+            self._absent.follow_record()
+            self._roster.announce(
+                self._edge.now_ns(),
+                clears_digest=_digest_of(record),
+                repeated_ms=missed.repeated_ms(self._roster.me.identity),
+            )
             self._edge.flush()
 
     async def _round(self) -> bool:
@@ -111,7 +118,9 @@ class SharedRecord:
             self._edge.warn("%s does not tell its clears (%s)", address, reason_of(error))
             return
         record = Record(told.start_ms, dict(told.generations), dict(told.removals))
-        await end_engines(self._agent, await asyncio.to_thread(self._generations.learn, record))
+        risen = await asyncio.to_thread(self._generations.learn, record)
+        self._absent.follow_record()
+        await end_engines(self._agent, risen)
         self._merged.add(digest)
 
     async def _on_question(self, _packet: Packet, channel: Channel) -> None:
@@ -127,7 +136,6 @@ class PassedTasks:
         self._parts, self._edge, self._clearing = parts, edge, parts.feature(Clearing)
         self._obstacle = ""
         edge.serve("task", self._on_task)
-        self._clearing.join(self)
 
     def causes(self) -> dict[str, str]:
         """Return the condition of an owed clear."""
@@ -185,6 +193,8 @@ class PassedTasks:
             for address, pausing in pauses.items():
                 try:
                     await self._follow(_at(address, removal), _REPEATER, lambda *_: None)
+                    if address == roster.me.address:
+                        self._clearing.missed.run_here.update(taken.texts())
                     await pausing
                 except KvlaneError as error:
                     failures.append(_of_node(address, error))
@@ -219,16 +229,6 @@ class PassedTasks:
     def run_there(self, request: RunTaskRequest, identity: str, advance: Advance) -> TaskOutcome:
         """See ``OtherNodes``."""
         return self._parts.on_loop(self._follow(request, identity, advance))
-
-    def misses(self, taken: Taken, unreached: Collection[str]) -> dict[str, int]:
-        """See ``OtherNodes``. Their time is on the clock of stamps, which may lead the wall's."""
-        return self._parts.on_loop(self._misses(taken, unreached))
-
-    async def _misses(self, taken: Taken, unreached: Collection[str]) -> dict[str, int]:
-        roster, stamp_ms = self._edge.node.roster, self._edge.node.clock.read() // MS + 1
-        absent = roster.members.keys() & {*roster.away(), *unreached}
-        identities = {roster.members[each].identity for each in absent}
-        return {text: stamp_ms for each in identities for text in taken.texts(missed_by=each)}
 
     async def _follow(
         self, request: RunTaskRequest, identity: str, advance: Advance

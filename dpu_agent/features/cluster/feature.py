@@ -15,6 +15,7 @@ from dpu_agent.base.supervisor import Loop
 from dpu_agent.config import AgentConfig
 from dpu_agent.control.server import AddService
 from dpu_agent.core.feature import AgentParts, Check, Feature
+from dpu_agent.features.clearing.feature import Clearing
 from dpu_agent.features.cluster.counters import COUNTERS
 from dpu_agent.features.conversations.feature import Conversations
 from dpu_agent.security.cluster_key_file import read_keys
@@ -87,6 +88,7 @@ class Cluster(Feature):
         self._is_open = False
 
     async def open(self) -> None:
+        from dpu_agent.features.cluster.absent_nodes import AbsentNodes
         from dpu_agent.features.cluster.clears import PassedTasks, SharedRecord
         from dpu_agent.features.cluster.fetching.data_connections import DataConnections
         from dpu_agent.features.cluster.fetching.rdma_path import RdmaPath
@@ -108,9 +110,12 @@ class Cluster(Feature):
         values = parts.feature(ReplicatedValues)
         self._member = ClusterMember(parts, outside, keeper=keeper, values=values)
         self._is_open = True
-        self._clears = SharedRecord(parts, self._member.edge)
+        assert isinstance(self._member.path, RdmaPath)
+        absent = AbsentNodes(parts, self._member.edge, self._member.path)
+        self._clears = SharedRecord(parts, self._member.edge, absent)
         self._member.precede_serving(self._clears.catch_up)
         self._tasks = PassedTasks(parts, self._member.edge)
+        parts.feature(Clearing).join(self._tasks, absent)
         self._keys = KeyAgreement(parts, self._member.edge)
 
     def services(self) -> Iterable[AddService]:

@@ -164,7 +164,7 @@ class ClusterMember:
         if parts.files:
             parts.files.follow_replicas(lambda: self.node.settings.copies > 1)
         self._announcer = BlockAnnouncer(self.edge, self.own)
-        self._path = outside.open_path(self.edge)
+        self.path = outside.open_path(self.edge)
 
     def _open_replication(
         self, parts: AgentParts, file: JournalFile | None, values: ReplicatedValues
@@ -174,7 +174,7 @@ class ClusterMember:
         self._intake = Intake(
             parts,
             edge=edge,
-            path=self._path,
+            path=self.path,
             announcer=self._announcer,
             are_values=values.are_values,
         )
@@ -199,7 +199,7 @@ class ClusterMember:
         )
         parts.agent.join(
             replicas=MemberReplicas(
-                edge=edge, own=own, intake=self._intake, path=self._path, announcer=self._announcer
+                edge=edge, own=own, intake=self._intake, path=self.path, announcer=self._announcer
             ),
             await_admission=self.deletions.await_admission,
         )
@@ -326,7 +326,7 @@ class ClusterMember:
         if await self.deletions.save():
             self._known.note_journal(self._files_id)
         await edge.start()
-        await self._path.start(self._defer)
+        await self.path.start(self._defer)
         for name, loop in self._loops().items():
             edge.spawn(self._agent.supervisor.keep(name, loop))
         _log.info("node %s of a cluster", self.node.mail.address)
@@ -354,7 +354,7 @@ class ClusterMember:
             "list of nodes": partial(self._known.follow, self.node.roster),
             "deletions": partial(deletions.keep_learning, self._prepare_serving),
             "repairs": partial(self._copies.keep_repairing, deletions, repairs),
-            **self._path.loops(),
+            **self.path.loops(),
         }
 
     async def _repair_blocks(self) -> int:
@@ -365,7 +365,7 @@ class ClusterMember:
         await self.edge.stop()
         self.node.follow_journal(self._environment.now_ns())
         await self.save_members()
-        await self._path.stop()
+        await self.path.stop()
 
     async def hand_over(self, *, may_evict: bool = True, leaves: bool = False) -> HandedOver:
         """Give directory entries, conversations and blocks to others.
@@ -433,7 +433,7 @@ class ClusterMember:
     def causes(self) -> dict[str, str]:
         """Return the present conditions."""
         causes = self._away() | self._unmet_seeds() | self._values.causes()
-        for part in self._path, self.deletions, self._copies, self._settings, self._conversations:
+        for part in self.path, self.deletions, self._copies, self._settings, self._conversations:
             causes |= part.causes()
         return causes
 
@@ -451,7 +451,7 @@ class ClusterMember:
         now = self._environment.now_ns()
         return {
             **COUNTERS.zeros(),
-            **(node.mail.counts + self._path.counts()),
+            **(node.mail.counts + self.path.counts()),
             **{f"{name}_members": count for name, count in self.count_members().items()},
             "watched_members": self._watcher.watched_members,
             "awareness": node.roster.awareness,
@@ -504,7 +504,7 @@ class ClusterMember:
 
     async def _transfer(self, request: MemberRequest) -> Packet:
         if request.packet.fetch:
-            return await self._path.fetch(request.peer, request.owner or 0, request.packet.fetch)
+            return await self.path.fetch(request.peer, request.owner or 0, request.packet.fetch)
         if request.peer.boot == self.node.mail.boot:
             enacting: asyncio.Task[Packet] = self.edge.spawn(self.deletions.enact(request.packet))
             return await asyncio.shield(enacting)
@@ -533,7 +533,7 @@ class ClusterMember:
         if old is None or (old.boot, old.state) != (new.boot, new.state):
             _log.info("node %r is %s", new.address, STATE_NAMES[new.state])
         if new.state == SUSPECT and new.member.accuser == self.node.mail.boot:
-            self._path.doubt(new.address)
+            self.path.doubt(new.address)
         has_changed = old is None or (old.boot, old.state) != (new.boot, new.state)
         if new.state < DEAD and (has_changed or (old is not None and old.member.withholds)):
             self._conversations.uncompared.add(new.address)
@@ -552,7 +552,7 @@ class ClusterMember:
         """Stop serving, because the cluster has forgotten this member while it ran."""
         self.deletions.serves.clear()
         self._announcer.note_withdrawal()
-        self._path.end_sessions()
+        self.path.end_sessions()
         reason = "the cluster has forgotten this agent, which withholds its blocks"
         self.edge.spawn(self._agent.close_sessions(reason))
         for watcher in self._withholding_watchers:
@@ -568,7 +568,7 @@ class ClusterMember:
             self.own.store.cancel_stores(ended)
             statuses = await self.own.delete_older(keys, floors)
         if len(ended):
-            await self._path.await_sends()  # so that a search then sees all copies
+            await self.path.await_sends()  # so that a search then sees all copies
             await self._announcer.withdraw(keys)
         await self._conversations.copies.remove_ended(deletions)
         return statuses

@@ -33,3 +33,38 @@ class MisnamingStory(Story):
 def test_the_model_finds_blocks_under_a_wrong_name(tmp_path):
     with pytest.raises(AssertionError, match="a clear leaves blocks of team-c/1/old"):
         MisnamingStory(seed=0, folder=tmp_path).play(rounds=1, chosen=("retire_model",))
+
+
+class AbsentStory(Story):
+    """One member misses each clear."""
+
+    absence = "clear_without_killed"
+
+    def retire_model(self):
+        super().retire_model(self.cut_power, getattr(self, self.absence))
+
+
+class ForgetfulStory(AbsentStory):
+    """The members lose their records of clears before the absent one returns."""
+
+    def _start_all(self):
+        for member in self._running():
+            member.end(cleanly=False)
+        for path in self._folder.rglob("generations.json"):
+            path.unlink()
+        super()._start_all()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("absence", ["clear_without_killed", "clear_without_paused"])
+def test_a_missed_clear_leaves_no_block(tmp_path, absence):
+    story = AbsentStory(seed=1, folder=tmp_path)
+    story.absence = absence
+    story.play(rounds=1, chosen=("retire_model",))
+    assert story.counts["retire_model"] == 1
+
+
+@pytest.mark.slow
+def test_the_model_finds_a_missed_clear_that_is_not_repeated(tmp_path):
+    with pytest.raises(AssertionError, match="a clear leaves blocks of team-c/1/old"):
+        ForgetfulStory(seed=0, folder=tmp_path).play(rounds=1, chosen=("retire_model",))

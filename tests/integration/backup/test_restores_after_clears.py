@@ -8,6 +8,7 @@ import pytest
 from host_driver.control import ControlClient
 from host_driver.tasks import outcome_of, request_for
 from kvlane.errors import ConfigError
+from kvlane.limits import MAX_CLEARED_NAMES
 from tests.support.agent import customers
 from tests.support.backup.backups import run, running, target_in
 from tests.support.cluster import clusters
@@ -244,6 +245,33 @@ def test_a_clear_ends_without_its_target_and_is_saved_later(tmp_path, has_mount_
     with running(*both(target)) as agent, closing(ControlClient(agent.control, 60_000)) as control:
         assert all(counts(agent))
         wait_until(lambda: "clears/" in control.stats().conditions["restore_incomplete"])
+
+
+def test_a_start_on_a_bare_mount_point_tells_of_a_clear_that_is_not_saved(tmp_path):
+    options = *files_at(tmp_path / "old"), target_in(target := tmp_path / "target")
+    with running(*options) as agent:
+        fill(agent)
+        run(agent, "backup create")
+    target.rename(tmp_path / "unmounted")
+    target.mkdir()
+    with running(*options) as agent, closing(ControlClient(agent.control, 60_000)) as control:
+        assert "not yet recorded" in run(agent, "clear --yes --persistent")["notes"][0]
+        wait_until(lambda: "has no backup" in control.stats().conditions.get("backup_failed", ""))
+        (tmp_path / "unmounted").rename(target)
+        wait_until(lambda: any(target.glob("clears/[!.]*")))
+    with running(target_in(target, "restore_from")) as agent:
+        assert not any(counts(agent))
+
+
+def test_a_backup_that_the_record_does_not_reach_is_a_condition(tmp_path):
+    with running(*files_at(tmp_path / "old"), target_in(target := tmp_path / "target")) as agent:
+        fill(agent)
+        run(agent, "backup create")
+        names = [f"other/{number}" for number in range(MAX_CLEARED_NAMES)]
+        with closing(ControlClient(agent.control, 60_000)) as control:
+            outcome_of(control.run_task(request_for("clear namespaces", namespaces=names)), None)
+    with running(*both(target)) as agent, closing(ControlClient(agent.control, 60_000)) as control:
+        wait_until(lambda: "older than" in control.stats().conditions.get("restore_incomplete", ""))
 
 
 def test_a_clear_before_the_first_backup_is_no_trouble(tmp_path):

@@ -6,7 +6,9 @@ from contextlib import closing
 import pytest
 
 from host_driver.control import ControlClient
-from host_driver.tasks import request_for
+from host_driver.tasks import outcome_of, request_for
+from kvlane.errors import CapacityError
+from kvlane.limits import MAX_UNREPEATED_NAMES
 from tests.support.backup.backups import run, running, target_in
 from tests.support.cluster import clusters
 from tests.support.driver.driver_calls import freeze
@@ -95,10 +97,14 @@ def test_a_returned_nodes_former_backup_is_restored_without_the_missed_clear(clu
         assert kept(agent) == [0, len(KEPT)]
 
 
-def test_a_repeat_that_cannot_run_is_a_condition(cluster):
+@pytest.mark.parametrize("is_known_dead", [True, False])
+def test_a_node_with_an_unfinished_repeat_is_no_source_of_the_cleared_tenant(
+    cluster, is_known_dead
+):
     first, silent, _ = cluster.agents
+    assert PLAIN.count(first, "shop", CACHE[:1]) == 1  # opens a peer session
     freeze(silent.process.pid)
-    wait_until(lambda: first.figures()["dead_members"])
+    wait_until(lambda: not is_known_dead or first.figures()["dead_members"])
     clear_and_store_anew(first)
     with closing(ControlClient(silent.control, 60_000)) as control:
         with closing(ControlClient(first.control, 60_000)) as rival:
@@ -106,5 +112,27 @@ def test_a_repeat_that_cannot_run_is_a_condition(cluster):
             next(each for each in pause if each.progress.done_bytes)
             silent.process.send_signal(signal.SIGCONT)
             wait_until(lambda: "again" in control.stats().conditions.get("clear_unfinished", ""))
+            wait_until(lambda: PLAIN.count(first, "bank", CACHE) == len(CACHE))
+            assert PLAIN.count(silent, "shop", CACHE) == len(CACHE)
+            assert PLAIN.count(first, "shop", CACHE) == 0
+            assert PLAIN.count(first, "shop", KEPT) == 1
         wait_until(lambda: "clear_unfinished" not in control.stats().conditions)
     assert kept(silent) == [1, len(KEPT)]
+    PLAIN.store(silent, "shop", CACHE, persistent=False)
+    wait_until(lambda: PLAIN.count(first, "shop", CACHE) == len(CACHE))
+
+
+def test_a_clear_that_could_displace_a_miss_is_refused_until_the_node_is_back(cluster, tmp_path):
+    first, away, _ = cluster.agents
+    away.kill()
+    cluster.settle()
+    clear_and_store_anew(first)
+    names = [f"bank/{number}" for number in range(MAX_UNREPEATED_NAMES // 2)]
+    request = request_for("clear namespaces", namespaces=names)
+    with closing(ControlClient(first.control, 60_000)) as control:
+        with pytest.raises(CapacityError, match="start that node"):
+            outcome_of(control.run_task(request), None)
+        back = cluster.add(*clusters.files_in(tmp_path / "b"))
+        clusters.await_repair(cluster)
+        assert not outcome_of(control.run_task(request), None).is_flawed
+    assert kept(back) == [1, len(KEPT)]

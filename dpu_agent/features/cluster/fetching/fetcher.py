@@ -28,15 +28,20 @@ from dpu_agent.features.cluster.fetching.peer_lanes import PeerLanes
 from dpu_agent.features.cluster.fetching.transport_choice import TransportChoice
 from dpu_agent.features.cluster.transport.edge import Edge
 from dpu_agent.features.cluster.transport.sockets import PEER_ERRORS, Channel
+from kvlane.capsule import KeyStatus
 from kvlane.cluster.v1.gossip_pb2 import Attach, Packet
 from kvlane.control.convert import endpoint_from_message
 from kvlane.errors import TransferError
+from kvlane.limits import KEY_BYTES
 
 DEPTH = SEARCH_FETCHES + WANTS
 """Commands in flight in one peer session."""
 IDLE_S = 30.0
 """A session that was not used for so long is closed."""
 _LOOK_FOR_ROOM_S = 0.002
+
+MayFetch = Callable[[Rumor, int], bool]
+"""Takes a holder and the owner of the blocks."""
 
 
 @dataclass(eq=False)
@@ -87,6 +92,7 @@ class Fetcher:
         self._edge, self._lanes, self._most_sessions = edge, lanes, most_sessions
         self._sessions: dict[int, _FetchSession] = {}
         self._choice = choice
+        self._may_fetch: MayFetch = lambda _holder, _owner: True
         choice.watch(self._follow_choice)
         edge.call_before_flush(self._widen_busy)  # fetched blocks are announced, which flushes
 
@@ -95,9 +101,20 @@ class Fetcher:
         opened = [each for each in self._sessions.values() if each.channel is not None]
         return Counter(f"{each.transport}_peer_sessions" for each in opened)
 
+    def restrict(self, may_fetch: MayFetch) -> None:
+        """End the other sessions with their wants, and answer such fetches as misses."""
+        self._may_fetch = may_fetch
+        for session in list(self._sessions.values()):
+            if not may_fetch(session.holder, session.owner):
+                self._close(session, "the holder has missed a clear")
+
     async def fetch(self, holder: Rumor, owner: int, keys: bytes) -> Packet:
         """Have a holder store blocks here; a caller that gives up ends all its sessions."""
-        while (session := self._session_for(holder, owner)) is None:
+        while True:
+            if not self._may_fetch(holder, owner):
+                return Packet(found=bytes([KeyStatus.NOT_FOUND]) * (len(keys) // KEY_BYTES))
+            if (session := self._session_for(holder, owner)) is not None:
+                break
             await asyncio.sleep(_LOOK_FOR_ROOM_S)
         session.fetched_at = self._edge.now_ns()
         try:

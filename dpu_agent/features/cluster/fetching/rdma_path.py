@@ -71,7 +71,7 @@ class RdmaPath:
 
         self._fetcher = Fetcher(edge, self._fetching, choice, self._routes, most, terms_of)
         self._checkup = Checkup(edge, choice, config.cluster.seeds, TIMINGS[config.cluster.network])
-        self.fetch = self._fetcher.fetch
+        self.fetch, self.restrict_fetches = self._fetcher.fetch, self._fetcher.restrict
         self.await_sends, self.end_sessions = holder.await_sends, holder.end_sessions
         self.restrict_sends = holder.restrict_sends
         self.doubt = self._checkup.doubt

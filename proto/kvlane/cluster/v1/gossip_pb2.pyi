@@ -23,7 +23,7 @@ MEMBER_STATE_DEAD: MemberState
 MEMBER_STATE_LEFT: MemberState
 
 class Member(_message.Message):
-    __slots__ = ("address", "boot", "incarnation", "state", "accuser", "capacity_blocks", "zone", "draining", "control", "events", "events_replay", "started_ms", "block_bytes", "files_id", "shared_sums", "capacity_bytes", "keeps_conversations", "learns_deletions", "withholds", "has_stopped", "forgotten_files", "etcd_copies", "leaves", "orders_writes", "losses", "knows_partitions", "answers_lookups", "least_copies", "machine", "key_rules_digest", "key_rules_names", "needs_key_rules", "release", "machine_name", "clears_digest")
+    __slots__ = ("address", "boot", "incarnation", "state", "accuser", "capacity_blocks", "zone", "draining", "control", "events", "events_replay", "started_ms", "block_bytes", "files_id", "shared_sums", "capacity_bytes", "keeps_conversations", "learns_deletions", "withholds", "has_stopped", "forgotten_files", "etcd_copies", "leaves", "orders_writes", "losses", "knows_partitions", "answers_lookups", "least_copies", "machine", "key_rules_digest", "key_rules_names", "needs_key_rules", "release", "machine_name", "clears_digest", "repeated_ms")
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     BOOT_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
@@ -59,6 +59,7 @@ class Member(_message.Message):
     RELEASE_FIELD_NUMBER: _ClassVar[int]
     MACHINE_NAME_FIELD_NUMBER: _ClassVar[int]
     CLEARS_DIGEST_FIELD_NUMBER: _ClassVar[int]
+    REPEATED_MS_FIELD_NUMBER: _ClassVar[int]
     address: str
     boot: int
     incarnation: int
@@ -94,7 +95,8 @@ class Member(_message.Message):
     release: str
     machine_name: str
     clears_digest: int
-    def __init__(self, address: _Optional[str] = ..., boot: _Optional[int] = ..., incarnation: _Optional[int] = ..., state: _Optional[_Union[MemberState, str]] = ..., accuser: _Optional[int] = ..., capacity_blocks: _Optional[int] = ..., zone: _Optional[str] = ..., draining: bool = ..., control: _Optional[str] = ..., events: _Optional[str] = ..., events_replay: _Optional[str] = ..., started_ms: _Optional[int] = ..., block_bytes: _Optional[int] = ..., files_id: _Optional[int] = ..., shared_sums: _Optional[_Iterable[int]] = ..., capacity_bytes: _Optional[int] = ..., keeps_conversations: bool = ..., learns_deletions: bool = ..., withholds: bool = ..., has_stopped: bool = ..., forgotten_files: _Optional[int] = ..., etcd_copies: _Optional[int] = ..., leaves: bool = ..., orders_writes: bool = ..., losses: _Optional[int] = ..., knows_partitions: bool = ..., answers_lookups: bool = ..., least_copies: _Optional[int] = ..., machine: _Optional[int] = ..., key_rules_digest: _Optional[int] = ..., key_rules_names: _Optional[int] = ..., needs_key_rules: bool = ..., release: _Optional[str] = ..., machine_name: _Optional[str] = ..., clears_digest: _Optional[int] = ...) -> None: ...
+    repeated_ms: int
+    def __init__(self, address: _Optional[str] = ..., boot: _Optional[int] = ..., incarnation: _Optional[int] = ..., state: _Optional[_Union[MemberState, str]] = ..., accuser: _Optional[int] = ..., capacity_blocks: _Optional[int] = ..., zone: _Optional[str] = ..., draining: bool = ..., control: _Optional[str] = ..., events: _Optional[str] = ..., events_replay: _Optional[str] = ..., started_ms: _Optional[int] = ..., block_bytes: _Optional[int] = ..., files_id: _Optional[int] = ..., shared_sums: _Optional[_Iterable[int]] = ..., capacity_bytes: _Optional[int] = ..., keeps_conversations: bool = ..., learns_deletions: bool = ..., withholds: bool = ..., has_stopped: bool = ..., forgotten_files: _Optional[int] = ..., etcd_copies: _Optional[int] = ..., leaves: bool = ..., orders_writes: bool = ..., losses: _Optional[int] = ..., knows_partitions: bool = ..., answers_lookups: bool = ..., least_copies: _Optional[int] = ..., machine: _Optional[int] = ..., key_rules_digest: _Optional[int] = ..., key_rules_names: _Optional[int] = ..., needs_key_rules: bool = ..., release: _Optional[str] = ..., machine_name: _Optional[str] = ..., clears_digest: _Optional[int] = ..., repeated_ms: _Optional[int] = ...) -> None: ...
 
 class Load(_message.Message):
     __slots__ = ("sessions", "lanes", "busy", "evicted_age_s", "turnover_s", "kept")
