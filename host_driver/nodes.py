@@ -146,7 +146,8 @@ class Nodes:
                 outcomes.append(found)
         self.doubtful_blocks += doubtful
         if lists and not (outcomes or doubtful):
-            known = ", and ".join(lists[:_MOST_LISTS])
+            away = [f"{each} is away and may know it" for each in self._away[:1]]
+            known = ", and ".join(lists[:_MOST_LISTS] + away)
             raise ConfigError.because(f"{kind} {name!r} is unknown ({known})", remedy=remedy)
         return [note for each in outcomes for note in each.notes]
 

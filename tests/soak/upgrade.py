@@ -2,6 +2,7 @@
 
 After each step, NVMe values and conversations are changed through every member, and read at all.
 Before that, a host and a node of a release that is too old must get the refusal.
+A clear that an old node has missed must take effect with its upgrade.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import argparse
 import itertools
 import os
+import signal
 import subprocess
 import sys
 import tempfile
@@ -31,9 +33,13 @@ from kvlane_tools.command_line.main import main
 from kvlane_tools.nvme_host import NvmeHost
 from kvlane_tools.ports import reserved_port
 from kvlane_tools.replay.payload import fill, verify
+from tests.support.backup import backups
 from tests.support.cluster.clusters import keys_of, wait_for_cause
 from tests.support.conversations import chats
+from tests.support.driver.driver_calls import freeze
 from tests.support.repository import ROOT
+from tests.support.storage.quota_files import Access
+from tests.support.waiting import wait_until
 
 MEMBERS, BLOCK_BYTES, LOAD_S = 3, 4096, 3
 _RACED_KEYS = 50
@@ -173,6 +179,30 @@ def check_refusals(as_refused: list[str]) -> None:
     print("A host, an agent and a node that are too old are refused, with the upgrade step")
 
 
+def check_missed_clear(as_old: list[str], work: Path) -> None:
+    """An old node misses a clear, and hands the blocks out again until its upgrade."""
+    folders = [f"--nvme={tempfile.mkdtemp(dir=work)}" for _ in range(2)]
+    plain, numbers = Access(None, has_policy=False), range(8)
+    with closing(LocalCluster(*SIZES)) as cluster, logs_on_failure(cluster):
+        new, old = cluster.add(folders[0]), cluster.add(folders[1], prefix=as_old)
+        cluster.settle()
+        for name in "shop", "bank":
+            plain.store(old, name, numbers)
+        assert plain.count(new, "shop", numbers)
+        freeze(old.process.pid)
+        wait_until(lambda: new.figures()["dead_members"])
+        backups.run(new, "clear --yes --persistent --tenant=shop", 1)
+        old.process.send_signal(signal.SIGCONT)
+        wait_until(lambda: plain.count(new, "shop", numbers))
+        old.process.terminate()
+        old.process.wait()
+        upgraded = cluster.add(folders[1], f"--set=cluster.listen={old.address}")
+        wait_until(lambda: "has ended on all running nodes" in upgraded.log.read_text())
+        for agent in new, upgraded:
+            assert [plain.count(agent, name, numbers) for name in ("shop", "bank")] == [0, 8]
+    print("A clear that an old node has missed takes effect with its upgrade")
+
+
 def run(as_old: list[str], copies: int, mirror_members: int, work: Path) -> int:
     shared = f"--set=cluster.shared={{copies: {copies}, mirror_members: {mirror_members}}}"
     folders = [f"--nvme={tempfile.mkdtemp(dir=work)}" for _ in range(MEMBERS)]
@@ -223,4 +253,5 @@ if __name__ == "__main__":
     with tempfile.TemporaryDirectory(prefix="kvlane-upgrade-") as name:
         work = Path(name)
         check_refusals(extract(options.refused, work))
-        sys.exit(run(extract(options.old, work), options.copies, options.mirror_members, work))
+        check_missed_clear(as_old := extract(options.old, work), work)
+        sys.exit(run(as_old, options.copies, options.mirror_members, work))

@@ -70,6 +70,7 @@ def test_a_missed_clear_of_cache_spares_persistent_blocks(cluster, tmp_path):
     away.process.terminate()
     away.process.wait()
     run(first, "clear --yes --tenant=shop", 1)
+    assert "is away and may know it" in run(first, "clear --yes --tenant=unknown", 2)
     back = cluster.add(*clusters.files_in(tmp_path / "b"))
     assert [PLAIN.count(back, name, CACHE) for name in ("shop", "bank")] == [0, len(CACHE)]
     assert kept(back) == [len(KEPT)] * 2
