@@ -20,6 +20,7 @@ from kvlane_tools.bench.data_path import (
 )
 from kvlane_tools.bench.features import cluster, conversations, lmcache_l2, nvmeof, security
 from kvlane_tools.bench.nic import engine, fabric, perftest
+from kvlane_tools.bench.ranks import study as ranks
 from kvlane_tools.bench.report import Printable, Report
 from kvlane_tools.bench.rounds import Progress
 from kvlane_tools.bench.steps import compression, offload
@@ -76,6 +77,7 @@ STUDIES: Mapping[str, Callable[[int, Progress], Printable]] = {
     breakdown.BREAKDOWN: breakdown.run,
     first_start.NAME: first_start.run,
     ceiling.NAME: ceiling.run,
+    ranks.NAME: ranks.run,
     scale.NAME: scale.run,
 }
 """Measurements of their own kind, which ``all`` leaves out."""

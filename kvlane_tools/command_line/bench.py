@@ -23,6 +23,7 @@ from kvlane_tools.bench.network import study as network
 from kvlane_tools.bench.network.rows import NetworkRow, row_named
 from kvlane_tools.bench.nic import fabric
 from kvlane_tools.bench.paced import study as paced
+from kvlane_tools.bench.ranks import connectors
 from kvlane_tools.bench.report import FailedBench, Form, Report, show
 from kvlane_tools.bench.storage import packing, policy, scale, ssd
 from kvlane_tools.bench.workload import LINKS, PCIE
@@ -38,7 +39,10 @@ _TRACED: dict[str, Callable[..., Report]] = {
 
 @click.command()
 @click.argument(
-    "name", type=click.Choice([ALL, *BENCHES, *STUDIES, hits.NAME, network.NAME, gains.NAME])
+    "name",
+    type=click.Choice(
+        [ALL, *BENCHES, *STUDIES, hits.NAME, network.NAME, gains.NAME, connectors.NAME]
+    ),
 )
 @click.option("--rounds", type=options.COUNT, default=5, help="Rounds; the median is reported.")
 @click.option("--link", type=click.Choice(LINKS), default=PCIE, help="Link, unless NAME sets one.")
@@ -130,6 +134,10 @@ def bench(  # noqa: PLR0913 - one for each option
     bench_hits.check_options(name)
     if name == gains.NAME:
         _show_gains(rounds, traces, inputs, html, only_gpu, only_sessions, only_paced, form)
+        return
+    if name == connectors.NAME and inputs:
+        python = load_file(GainsInputs, str(inputs), "--inputs").python()
+        show(connectors.run(rounds, _say, python), form)
         return
     if inputs or html:
         raise click.UsageError(f"--inputs and --html are for {gains.NAME} only")

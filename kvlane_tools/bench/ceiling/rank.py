@@ -9,10 +9,9 @@ import json
 import os
 import sys
 import time
-from collections.abc import Callable, Iterator
-from contextlib import closing
+from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
+from contextlib import closing, contextmanager
 from dataclasses import asdict, dataclass
-from itertools import count
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -36,8 +35,8 @@ from kvlane_tools.bench.ceiling.instruments import Meters
 THREADS = 8
 """The threads that each end may use, whatever this machine has."""
 HEADS = ("transport", "work", "block", "GB/s here", "engine's thread", "GIL", "agent's thread")
-_CALLS = 4
-_LOOK_EVERY_S = 0.001
+CALLS = 4
+"""The prompts of a round."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,79 +72,112 @@ class _FreeDevice:
         pass
 
 
-class _Rank:
+class Rank:
     """Saves new prompts, and loads the last of them."""
 
-    def __init__(self, target: str, transport: str, block_bytes: int, prompt_bytes: int) -> None:
-        driver = {"transports": transport, "spin_us": 0, "threads": THREADS}
+    look_every_s = 0.001
+
+    def __init__(self, target: str, groups: Sequence[tuple[int, int]], **driver: object) -> None:
+        """``groups`` has the length and the count of a prompt's blocks in each group of layers."""
+        driver |= {"spin_us": 0, "threads": THREADS}
         settings = ConnectorSettings.from_mapping({"target": target, "driver": driver})
         namespace = Namespace(name="rank")
         link = AgentLink(target, namespace, config=settings.driver, deadline_ms=60_000)
-        device: Any = _FreeDevice(block_bytes)
-        self._worker = WorkerSide(link, [device], [bytes(32)], settings)
-        self._ids, self._numbers = list(range(prompt_bytes // block_bytes)), count()
+        devices: Any = [_FreeDevice(block_bytes) for block_bytes, _ in groups]
+        self._worker = WorkerSide(link, devices, [bytes(32)], settings)
+        self._ids = [list(range(blocks)) for _, blocks in groups]
+        self.prompt_bytes = sum(block_bytes * blocks for block_bytes, blocks in groups)
         self._prompt: list[BlockRun] = []
 
     def save(self) -> None:
-        names = [next(self._numbers).to_bytes(32) for _ in self._ids]
-        self._prompt = [BlockRun("a", names, self._ids, positions=self._ids)]
+        """Save a new prompt."""
+        self._prompt = [
+            BlockRun("a", [os.urandom(32) for _ in ids], ids, group, positions=ids)
+            for group, ids in enumerate(self._ids)
+        ]
         self._worker.begin_saves(StepPlan(saves=self._prompt))
-        self._await(self._worker.saver.take_ended, "dropped_blocks")
+        self._await(self._worker.saver.take_ended, len(self._prompt), "dropped_blocks")
 
     def load(self) -> None:
+        """Load the last prompt."""
         self._worker.begin_loads(StepPlan(loads=self._prompt))
-        self._await(self._worker.loads.take_ended, "missing_blocks")
+        self._await(self._worker.loads.take_ended, 1, "missing_blocks")
 
     def close(self) -> None:
+        """End the connection."""
         self._worker.close()
 
-    def _await(self, has_ended: Callable[[], object], failures: str) -> None:
-        while not has_ended():
-            time.sleep(_LOOK_EVERY_S)
+    def _await(self, take_ended: Callable[[], Sized], count: int, failures: str) -> None:
+        while count := count - len(take_ended()):
+            time.sleep(self.look_every_s)
         if failed := self._worker.figures.take().get(failures):
             raise TransferError(f"{failures} is {failed}; run this on an idle machine")
 
 
-def _thread_times_ns(pid: int) -> dict[Path, int]:
+def thread_times_ns(pid: int) -> dict[Path, int]:
+    """Return the processor time of each thread of a process."""
     tasks = Path(f"/proc/{pid}/task").iterdir()
     return {task: int((task / "schedstat").read_text().split()[0]) for task in tasks}
 
 
-def _round_ns(work: Callable[[], None], meters: Meters, agent_pid: int) -> list[int]:
-    """Return the wall time, and those of the engine's busiest thread, its GIL and the agent's."""
-    before = {pid: _thread_times_ns(pid) for pid in (os.getpid(), agent_pid)}
-    began_ns, (_, held_ns) = time.monotonic_ns(), meters.gil()
-    for _ in range(_CALLS):
-        work()
-    wall_ns, gil_ns = time.monotonic_ns() - began_ns, meters.gil()[1] - held_ns
-    engine_ns, agent_ns = (
-        max(ns - former.get(task, 0) for task, ns in _thread_times_ns(pid).items())
-        for pid, former in before.items()
-    )
-    return [wall_ns, engine_ns, gil_ns, agent_ns]
+def busiest_ns(pid: int, before: Mapping[Path, int]) -> int:
+    """Return the time of the busiest thread since a result of ``thread_times_ns``."""
+    return max(ns - before.get(task, 0) for task, ns in thread_times_ns(pid).items())
+
+
+def rates_of(
+    work: Callable[[], None], nbytes: int, meters: Meters, agent_pid: int, rounds: int
+) -> list[float]:
+    """Return the GB/s here, and those that the engine's thread, its GIL and the agent's allow."""
+
+    def round_ns() -> list[int]:
+        before = [(pid, thread_times_ns(pid)) for pid in (os.getpid(), agent_pid)]
+        began_ns, (_, held_ns) = time.monotonic_ns(), meters.gil()
+        for _ in range(CALLS):
+            work()
+        wall_ns, gil_ns = time.monotonic_ns() - began_ns, meters.gil()[1] - held_ns
+        engine_ns, agent_ns = (busiest_ns(*each) for each in before)
+        return [wall_ns, engine_ns, gil_ns, agent_ns]
+
+    _, *timed = (round_ns() for _ in range(rounds + 1))
+    return [CALLS * nbytes / median(ns) for ns in zip(*timed, strict=True)]
+
+
+def agent_settings(prompt_bytes: int) -> dict[str, dict[str, object]]:
+    """Return the settings of an agent whose store is full after the first round."""
+    return {
+        "control": {"listen": "127.0.0.1:0"},
+        "store": {"capacity_bytes": CALLS * prompt_bytes, "policy": "lru"},
+        "data": {"workers": THREADS, "spin_us": 0},
+    }
+
+
+@contextmanager
+def launched_agent(transport: str, prompt_bytes: int) -> Iterator[LaunchedAgent]:
+    """Run such an agent in a process of its own."""
+    settings = agent_settings(prompt_bytes) | {"device": {"transports": transport}}
+    options = [
+        f"--set={section}.{name}={value}"
+        for section, values in settings.items()
+        for name, value in values.items()
+    ]
+    with closing(LaunchedAgent([*options, "--ready-json", "--exit-on-stdin-eof"])) as agent:
+        agent.wait_ready()
+        yield agent
 
 
 def measure(
     transport: str, block_bytes: int, prompt_bytes: int, rounds: int
 ) -> Iterator[RankCeiling]:
     """Yield the rows of saves into a full store, and of loads."""
-    settings = {
-        "control.listen": "127.0.0.1:0",
-        "store.capacity_bytes": _CALLS * prompt_bytes,
-        "store.policy": "lru",
-        "device.transports": transport,
-        "data.workers": THREADS,
-        "data.spin_us": 0,
-    }
-    options = [f"--set={name}={value}" for name, value in settings.items()]
-    meters = Meters()
-    with closing(LaunchedAgent([*options, "--ready-json", "--exit-on-stdin-eof"])) as agent:
-        agent.wait_ready()
-        with closing(_Rank(agent.control, transport, block_bytes, prompt_bytes)) as rank:
-            for work in rank.save, rank.load:
-                _, *timed = (_round_ns(work, meters, agent.pid) for _ in range(rounds + 1))
-                rates = (_CALLS * prompt_bytes / median(ns) for ns in zip(*timed, strict=True))
-                yield RankCeiling(transport, work.__name__, block_bytes, *rates)
+    meters, groups = Meters(), [(block_bytes, prompt_bytes // block_bytes)]
+    with (
+        launched_agent(transport, prompt_bytes) as agent,
+        closing(Rank(agent.control, groups, transports=transport)) as rank,
+    ):
+        for work in rank.save, rank.load:
+            rates = rates_of(work, rank.prompt_bytes, meters, agent.pid, rounds)
+            yield RankCeiling(transport, work.__name__, block_bytes, *rates)
 
 
 if __name__ == "__main__":

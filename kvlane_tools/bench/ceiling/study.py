@@ -186,11 +186,11 @@ def _scene(path: str, block_bytes: int, rounds: int, size: Size, folder: Path) -
 def _new_keys(folder: Path) -> dict[str, str]:
     places = {"key_directory": str(folder / "keys"), "master_key_file": str(folder / "master")}
     options = [f"--{name.replace('_', '-')}={place}" for name, place in places.items()]
-    _output_of("kvlane_tools.command_line.main", ["keys", "init", *options], child_environment())
+    output_of("kvlane_tools.command_line.main", ["keys", "init", *options], child_environment())
     return places
 
 
-def _output_of(module: str, arguments: list[str], environment: dict[str, str]) -> str:
+def output_of(module: str, arguments: list[str], environment: dict[str, str]) -> str:
     """Run a module whose standard input stays open while this process lives."""
     command = [sys.executable, "-P", "-m", module, *arguments]
     reader, writer = os.pipe()
@@ -224,7 +224,8 @@ def _ceiling(path: str, block_bytes: int, row: dict[str, Any]) -> Ceiling:
     )
 
 
-def _metered_environment() -> dict[str, str]:
+def metered_environment() -> dict[str, str]:
+    """Return the environment of a process that has the meters and the free NIC."""
     environment = child_environment()
     return environment | loader_variables([instruments.library_path()], environment)
 
@@ -233,7 +234,7 @@ def measure_rank(transport: str, block_bytes: int, rounds: int, size: Size) -> C
     """Measure a rank's saves and loads, in a process of their own."""
     told = json.dumps([transport, block_bytes, size.prompt_bytes, rounds])
     try:
-        rows = json.loads(_output_of(rank.__name__, [told], _metered_environment()))
+        rows = json.loads(output_of(rank.__name__, [told], metered_environment()))
     except KvlaneError as error:
         name = f"rank {transport} {_size_text(block_bytes)}"
         return Ceilings(failed=[FailedBench(name, str(error))])
@@ -242,7 +243,7 @@ def measure_rank(transport: str, block_bytes: int, rounds: int, size: Size) -> C
 
 def measure(path: str, block_bytes: int, rounds: int, size: Size) -> Ceilings:
     """Measure RETRIEVE and STORE on one path, in a process of their own."""
-    environment = _metered_environment()
+    environment = metered_environment()
     names = {
         each: f"{path} {each} {_size_text(block_bytes)}"
         for each in (RETRIEVE, MATCHED, FRESH, STORE)
@@ -251,7 +252,7 @@ def measure(path: str, block_bytes: int, rounds: int, size: Size) -> Ceilings:
     with tempfile.TemporaryDirectory(prefix="kvlane-bench-ceiling-") as folder:
         try:
             scene = _scene(path, block_bytes, rounds, size, Path(folder))
-            told = _output_of(Scene.__module__, [json.dumps(asdict(scene))], environment)
+            told = output_of(Scene.__module__, [json.dumps(asdict(scene))], environment)
         except KvlaneError as error:
             return Ceilings(
                 failed=[FailedBench(name, str(error)) for name in (names[RETRIEVE], names[STORE])]

@@ -88,6 +88,16 @@ def _checkout_folders() -> list[str]:
     return [folder for folder in folders if folder not in installed]
 
 
+def engine_environment(tier: Tier, address: str) -> dict[str, str]:
+    """Return the variables of an engine with the stand-in, at an address."""
+    environment = {**VLLM_ENVIRONMENT, **_ENVIRONMENT, **tier.environment}
+    folders = [*_checkout_folders(), environment.get("PYTHONPATH", "")]
+    return environment | {
+        "PYTHONPATH": os.pathsep.join(filter(None, folders)),
+        "VLLM_HOST_IP": address,
+    }
+
+
 class PacedSide:
     """A store, and a process for its engines. ``undo`` ends both."""
 
@@ -97,10 +107,7 @@ class PacedSide:
         capacity_bytes = (2 * stored_tokens * TOKEN_BYTES >> 20) + 256 << 20
         starter = TierStarter(python, capacity_bytes, BLOCK_TOKENS, undo, lab.servers[0].ipv4)
         self._tier = STORES[name](lab, starter)
-        environment = {**VLLM_ENVIRONMENT, **_ENVIRONMENT, **self._tier.environment}
-        folders = [*_checkout_folders(), environment.get("PYTHONPATH", "")]
-        environment["PYTHONPATH"] = os.pathsep.join(filter(None, folders))
-        environment["VLLM_HOST_IP"] = lab.host.ipv4
+        environment = engine_environment(self._tier, lab.host.ipv4)
         with inside(lab.host.path):
             self._child = undo.enter_context(closing(Child(_MODULE, environment, python)))
         self._child.answer_timeout_s = _PATIENCE_S

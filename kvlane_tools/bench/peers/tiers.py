@@ -86,13 +86,13 @@ class TierStarter:
         connector = transfer_config("LMCacheMPConnector", settings, module)
         return Tier(connector, environment, {"server": server})
 
-    def mooncake(self) -> Tier:
+    def mooncake(self, **variables: str) -> Tier:
         """Start Mooncake's master, and a client that holds the memory; the engine holds none.
 
         Its transfer engine listens on all interfaces, whichever address it is given.
         """
         folder = self._installed("mooncake")
-        environment = {**MOONCAKE_QUIET, "MC_TCP_BIND_ADDRESS": self.host}
+        environment = {**MOONCAKE_QUIET, "MC_TCP_BIND_ADDRESS": self.host, **variables}
         master_port, client_port = self._port(), self._port()
         master = [
             str(folder / "mooncake" / "mooncake_master"),

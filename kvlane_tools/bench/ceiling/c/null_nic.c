@@ -16,6 +16,9 @@ enum { OPCODE_AT = 5, STATUS_AT = 6, ID_AT = 8, KEY_COUNT_AT = 14, LENGTH_AT = 2
 enum { DESCRIPTOR_COUNT_AT = 28, RESULT_AT = 28, KEYS_AT = 64 };
 enum { RETRIEVE = 0x02, MATCH = 0x81 };
 
+/* With this, large READs and WRITEs move no byte outside a feed either. */
+int null_skips_blocks;
+
 struct null_cq {
     struct ibv_cq public;
     int is_armed;
@@ -159,9 +162,9 @@ static enum ibv_wc_status execute(struct null_qp *qp, const struct ibv_send_wr *
         if (request->opcode == IBV_WR_SEND)
             take_response(local);
     } else if (request->opcode == IBV_WR_RDMA_READ) {
-        memmove(local, remote, nbytes);
+        memmove(local, remote, null_skips_blocks && nbytes >= CAPSULE_BYTES ? 0 : nbytes);
     } else if (request->opcode == IBV_WR_RDMA_WRITE) {
-        memmove(remote, local, nbytes);
+        memmove(remote, local, null_skips_blocks && nbytes >= CAPSULE_BYTES ? 0 : nbytes);
     } else {
         if (nbytes <= CAPSULE_BYTES && !memcmp(local, "KVLC", 4)) {
             memcpy(command, local, command_bytes = nbytes);
