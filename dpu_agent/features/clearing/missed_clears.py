@@ -19,7 +19,7 @@ from dpu_agent.base.mirrored_file import FileFormat, MirroredFile
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.features.clearing.finding import blocks_in
 from dpu_agent.features.clearing.removal import Removal
-from dpu_agent.features.clearing.scope import Miss, Taken, is_miss, misses_in, parse_removal
+from dpu_agent.features.clearing.scope import Miss, Taken, is_miss, joined, misses_in, parse_removal
 from dpu_agent.segments.requests import Advance
 from dpu_agent.tiers.ssd.nvme import readable_directories
 from kvlane.control.v1.durability_pb2 import TaskOutcome
@@ -84,7 +84,7 @@ class MissedClears:
                 taken = parse_removal(text)
                 if self.are_awaited:
                     await self._run(taken)
-                await self._note(text, () if self.are_awaited else taken.as_of(end_ms).texts())
+                await self._note([text], () if self.are_awaited else taken.as_of(end_ms).texts())
             if will_serve and self.are_awaited:
                 await self._save(self.gap._replace(serving_ms=self._parts.environment.wall_ms()))
 
@@ -92,16 +92,18 @@ class MissedClears:
         """Like ``repeat``, for the clears that name this node as away."""
         async with self._turn:
             repeated = {*self.gap.repeated}
-            for miss in (each for each in self._misses_of(identity) if each.name not in repeated):
-                texts = miss.taken.texts()
-                if not is_serving:
-                    await self._run(miss.taken)
-                    # A backup that this node has made since the clear has the blocks.
-                    ends_ms = dict.fromkeys(texts, self._parts.environment.wall_ms())
-                    await asyncio.to_thread(self._parts.agent.generations.add, ends_ms)
-                await self._note(miss.name, texts if is_serving or miss.is_of_earlier else ())
-                if not is_serving:
-                    self.run_here.update(texts)
+            if not (due := [e for e in self._misses_of(identity) if e.name not in repeated]):
+                return
+            run = []
+            for taken in () if is_serving else joined(each.taken for each in due):
+                await self._run(taken)
+                run += taken.texts()
+            # A backup that this node has made since the clear has the blocks.
+            ends_ms = dict.fromkeys(run, self._parts.environment.wall_ms())
+            await asyncio.to_thread(self._parts.agent.generations.add, ends_ms)
+            owed = [text for e in due if is_serving or e.is_of_earlier for text in e.taken.texts()]
+            await self._note([each.name for each in due], owed)
+            self.run_here.update(run)
 
     def repeated_ms(self, identity: int) -> int:
         """Return the stamp up to which this node has run the clears that it has missed."""
@@ -115,10 +117,13 @@ class MissedClears:
     def _misses_of(self, identity: int) -> list[Miss]:
         return misses_in(self._parts.agent.generations.record.removals).get(identity, [])
 
-    async def settle(self, text: str) -> None:
+    async def settle(self, taken: Taken) -> None:
         """Note that all nodes have run an owed removal."""
         async with self._turn:
-            await self._save(self.gap._replace(owed=tuple(e for e in self.gap.owed if e != text)))
+            run = {*taken.texts()}
+            await self._save(
+                self.gap._replace(owed=tuple(e for e in self.gap.owed if e not in run))
+            )
 
     def _next_after_backup(self) -> tuple[str, int] | None:
         gap, removals = self.gap, self._parts.agent.generations.record.removals
@@ -129,10 +134,10 @@ class MissedClears:
         work = partial(self._remove, taken)
         await asyncio.shield(self._parts.tasks.start("missed clear", name_of(taken), work, 0).ended)
 
-    async def _note(self, name: str, owed: Collection[str]) -> None:
+    async def _note(self, names: Collection[str], owed: Collection[str]) -> None:
         """The record is bounded, so an older name does not come again."""
         self.run_here.difference_update(owed)
-        repeated = (*self.gap.repeated, name)[-2 * MAX_CLEARED_NAMES :]
+        repeated = (*self.gap.repeated, *names)[-2 * MAX_CLEARED_NAMES :]
         await self._save(self.gap._replace(repeated=repeated, owed=(*self.gap.owed, *owed)))
 
     async def _save(self, gap: Gap) -> None:
@@ -158,8 +163,8 @@ class MissedClears:
 
 def name_of(taken: Taken) -> str:
     """Return the words for a repeat in the log."""
-    whose = " ".join(filter(None, taken.scope.fenced_names)) or "all tenants"
-    return f"repeated clear of {whose}"
+    first, *more = sorted(taken.scope.fenced_names)
+    return f"repeated clear of {first or 'all tenants'}" + f" and {len(more)} more" * bool(more)
 
 
 def _progress_of(gap: Gap) -> tuple[int, ...]:

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
+from itertools import batched
 from typing import NamedTuple
+
+from kvlane.limits import MAX_CLEARED_NAMES
 
 _EARLIER = " of 0.4.0"
 _MISSED = re.compile(rf"\Amissed by ([0-9]+)({re.escape(_EARLIER)})?, ")
@@ -51,6 +54,22 @@ class Taken(NamedTuple):
         """Return the repeat that spares the persistent blocks which were stored after a time."""
         before_ms = time_ms if self.all_persistent else self.persistent_before_ms
         return Taken(self.scope, persistent_before_ms=before_ms)
+
+
+def joined(removals: Iterable[Taken]) -> list[Taken]:
+    """Return removals that take the same, with one for those that differ only in namespaces."""
+    of_tenants, namespaces = dict[Taken, None](), dict[Taken, set[str]]()
+    for each in removals:
+        if each.scope.namespaces:
+            kind = each._replace(scope=Scope(""))
+            namespaces.setdefault(kind, set()).update(each.scope.namespaces)
+        else:
+            of_tenants[each] = None
+    return [*of_tenants] + [
+        kind._replace(scope=Scope("", frozenset(some)))
+        for kind, names in namespaces.items()
+        for some in batched(sorted(names), MAX_CLEARED_NAMES)
+    ]
 
 
 class Miss(NamedTuple):

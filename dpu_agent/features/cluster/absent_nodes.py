@@ -44,7 +44,7 @@ class AbsentNodes:
         if len(since.union(added, taken.texts())) > MAX_UNREPEATED_NAMES:
             raise CapacityError(
                 f"the record of clears has no room for what node {behind[oldest_ms]} misses; "
-                f"start that node, or run `kvlane cluster forget`"
+                f"wait until that node runs and has caught up, or run `kvlane cluster forget`"
             )
 
     async def note_misses(self, taken: Taken, unreached: Collection[str]) -> None:

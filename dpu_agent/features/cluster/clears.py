@@ -19,7 +19,7 @@ from dpu_agent.core.generations import ALL, Record
 from dpu_agent.features.clearing.feature import Clearing, requests_to_repeat
 from dpu_agent.features.clearing.fence import end_engines
 from dpu_agent.features.clearing.missed_clears import Gap, name_of
-from dpu_agent.features.clearing.scope import Taken, parse_removal
+from dpu_agent.features.clearing.scope import Taken, joined, parse_removal
 from dpu_agent.features.cluster.absent_nodes import AbsentNodes
 from dpu_agent.features.cluster.transport.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.features.cluster.transport.sockets import PEER_ERRORS, Channel, reason_of
@@ -141,22 +141,24 @@ class PassedTasks:
         """Return the condition of an owed clear."""
         if not (owed := self._clearing.missed.gap.owed):
             return {}
-        cause = f"the {name_of(parse_removal(owed[0]))} has not run on all nodes"
+        first, *more = joined(map(parse_removal, owed))
+        cause = f"the {name_of(first)} has not run on all nodes"
+        cause += f" (nor have {len(more)} others)" * bool(more)
         return {"clear_unfinished": cause + self._obstacle}
 
     async def keep_repeating(self) -> None:
         """Run the owed clears on all nodes, for ever. Each run costs their scope its cache."""
         missed, retry_s = self._clearing.missed, _FIRST_RETRY_S
-        awaited: dict[str, set[str]] = {}
+        awaited: dict[Taken, set[str]] = {}
         """The nodes of 0.4.0 when all others ran a clear, which waits for the upgrade of one."""
         while True:
             await asyncio.sleep(_ROUND_S)
-            for text in missed.gap.owed:
+            for taken in joined(map(parse_removal, missed.gap.owed)):
                 earlier = self._earlier()
-                if text in awaited and awaited[text] <= earlier:
+                if taken in awaited and awaited[taken] <= earlier:
                     continue
                 try:
-                    await self._repeat(taken := parse_removal(text))
+                    await self._repeat(taken)
                 except KvlaneError as error:
                     self._obstacle = f", and is tried again: {error.cause}"
                     _log.warning("%s is tried again: %s", name_of(taken), error.cause)
@@ -165,10 +167,10 @@ class PassedTasks:
                     continue
                 retry_s, self._obstacle = _FIRST_RETRY_S, ""
                 if earlier := earlier | self._earlier():
-                    awaited[text] = earlier
+                    awaited[taken] = earlier
                     self._obstacle = f", and waits for the upgrade of {min(earlier)}"
                 else:
-                    await missed.settle(text)
+                    await missed.settle(taken)
                     _log.info("%s has ended on all running nodes", name_of(taken))
 
     def _earlier(self) -> set[str]:

@@ -131,9 +131,22 @@ def test_a_clear_that_could_displace_a_miss_is_refused_until_the_node_is_back(cl
     names = [f"bank/{number}" for number in range(MAX_UNREPEATED_NAMES // 2)]
     request = request_for("clear namespaces", namespaces=names)
     with closing(ControlClient(first.control, 60_000)) as control:
-        with pytest.raises(CapacityError, match="start that node"):
+        with pytest.raises(CapacityError, match="has caught up"):
             outcome_of(control.run_task(request), None)
         back = cluster.add(*clusters.files_in(tmp_path / "b"))
         clusters.await_repair(cluster)
         assert not outcome_of(control.run_task(request), None).is_flawed
     assert kept(back) == [1, len(KEPT)]
+
+
+def test_the_namespaces_of_a_full_record_are_repeated_in_one_clear(cluster):
+    first, silent, _ = cluster.agents
+    freeze(silent.process.pid)
+    wait_until(lambda: first.figures()["dead_members"])
+    names = ["shop", *(f"bank/{number}" for number in range(MAX_UNREPEATED_NAMES // 2 - 1))]
+    with closing(ControlClient(first.control, 60_000)) as control:
+        for some in names[:2], names[2:]:
+            outcome_of(control.run_task(request_for("clear namespaces", namespaces=some)), None)
+    silent.process.send_signal(signal.SIGCONT)
+    wait_until(lambda: "1023 more has ended on all running nodes" in silent.log.read_text())
+    assert [PLAIN.count(silent, name, CACHE) for name in ("shop", "bank")] == [0, len(CACHE)]
