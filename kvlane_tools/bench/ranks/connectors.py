@@ -42,33 +42,28 @@ def _kvlane(starter: TierStarter) -> Tier:
     return Tier(transfer_config("KvlaneConnector", settings, "host_driver.integrations.vllm"))
 
 
-def _lmcache(starter: TierStarter, *, threads: int, chunk_blocks: int) -> Tier:
+def _lmcache(starter: TierStarter, *, threads: int) -> Tier:
+    """Its default chunks of 256 tokens are twice as fast as those of one block."""
     port = starter.undo.enter_context(reserved_port())
     command = redis_cache_command(_CAPACITY_BYTES, "valkey-server")
     command += ["--bind", LOOPBACK, "--port", str(port), "--io-threads", str(threads)]
     starter.undo.enter_context(closing(GroupServer("valkey", command, {}))).wait_for_port(port)
     adapter = json.dumps({"type": "resp", "host": LOOPBACK, "port": port, "num_workers": THREADS})
     options = f"--l2-adapter={adapter}", "--l2-store-policy=skip_l1", f"--max-workers={THREADS}"
-    return replace(starter, block_tokens=chunk_blocks * _BLOCK_TOKENS).lmcache(*options)
+    return replace(starter, block_tokens=256).lmcache(*options)
 
 
-def _mooncake(starter: TierStarter, *, threads: int, slice_bytes: int = 0) -> Tier:
+def _mooncake(starter: TierStarter, **variables: str) -> Tier:
     names = "MC_NUM_TCP_IO_THREADS", "MC_TCP_LANES_PER_PEER", "VLLM_MOONCAKE_LOAD_RECV_THREADS"
-    settings = dict.fromkeys(names, str(threads))
-    settings |= {"MC_TCP_SLICE_SIZE": str(slice_bytes)} if slice_bytes else {}
-    return starter.mooncake(**settings)
+    return starter.mooncake(**dict.fromkeys(names, str(THREADS)), **variables)
 
 
 _SIDES: Mapping[str, Callable[[TierStarter], Tier]] = {
     _KVLANE: _kvlane,
-    "LMCache": partial(_lmcache, threads=1, chunk_blocks=1),
-    "LMCache with chunks of 16 MiB": partial(_lmcache, threads=1, chunk_blocks=8),
-    "LMCache with Valkey's I/O threads": partial(_lmcache, threads=THREADS, chunk_blocks=1),
-    "Mooncake": partial(_mooncake, threads=1),
-    "Mooncake with I/O threads": partial(_mooncake, threads=THREADS),
-    "Mooncake with I/O threads and slices of 1 MiB": partial(
-        _mooncake, threads=THREADS, slice_bytes=1 << 20
-    ),
+    "LMCache": partial(_lmcache, threads=1),
+    "LMCache with Valkey's I/O threads": partial(_lmcache, threads=THREADS),
+    "Mooncake": _mooncake,
+    "Mooncake with slices of 1 MiB": partial(_mooncake, MC_TCP_SLICE_SIZE=str(1 << 20)),
 }
 
 
