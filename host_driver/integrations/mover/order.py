@@ -22,6 +22,11 @@ LOADS_PER_SAVE = 4
 """While there are loads, saves get one batch for so many of theirs."""
 TURNS_PER_AGE = 8
 """A waiting load counts as one batch shorter after so many turns, so that none starves."""
+LOADS_IN_FLIGHT_S = 0.02
+"""A fast link gets batches for so long, which keeps it busy while another thread has the GIL.
+
+A short load waits behind them, so a slow link gets no more than the least.
+"""
 _MOST_GAPS = 4096
 """The requests whose dropped saves are remembered."""
 
@@ -50,6 +55,8 @@ class Turn:
     batch: int | None
     slot: int
     is_last: bool
+    flying: int
+    """The turns in flight when it began, with itself."""
 
 
 class Line:
@@ -110,7 +117,8 @@ class Line:
             entry.is_cut = True
         batch = None if entry.is_cut or not batches else entry.begun_batches
         entry.begun_batches += 1
-        turn = Turn(entry, batch, self._free.pop(), batch is None or batch + 1 == batches)
+        is_last = batch is None or batch + 1 == batches
+        turn = Turn(entry, batch, self._free.pop(), is_last, len(self._flying) + 1)
         if turn.is_last:
             self._waiting.popleft()
         self._flying.append(turn)
@@ -120,12 +128,26 @@ class Line:
 class LoadLine(Line):
     """The load with the fewest batches left goes first, which gives the shortest mean wait."""
 
+    def __init__(self, slots: int, stall_limit_s: float, most_slots: int = 0) -> None:
+        """The slots beyond ``slots`` serve only while the link is fast."""
+        super().__init__(max(slots, most_slots), stall_limit_s)
+        self._least_depth = self._depth = slots
+
     def take(self) -> Turn | None:
         """Return the next turn, if a slot is free."""
-        if not (self._free and self._waiting):
+        if not (self._free and self._waiting) or len(self._flying) >= self._depth:
             return None
         self._waiting[0].rank -= 1
         return self._begin_first()
+
+    def note_duration(self, turn: Turn, seconds: float) -> None:
+        """Learn the link's pace from a batch that has arrived. A job's last one may be short.
+
+        The depth grows by single steps, because a quota lets a first batch pass at full speed.
+        """
+        if not turn.is_last and seconds > 0:
+            fitting = int(LOADS_IN_FLIGHT_S * turn.flying / seconds)
+            self._depth = max(self._least_depth, min(fitting, self._depth + 1, self._slots))
 
     def cancel(self, job: Job) -> None:
         """Let a load end with the next turn, unless its last turn has begun."""

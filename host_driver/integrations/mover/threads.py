@@ -48,9 +48,13 @@ class Mover:
     """Has a thread for each direction, so that no load waits for a save. Any thread may call."""
 
     def __init__(
-        self, links: Sequence[AgentLink], clock_s: Callable[[], float] = time.monotonic
+        self,
+        links: Sequence[AgentLink],
+        clock_s: Callable[[], float] = time.monotonic,
+        most_loads: int = 0,
     ) -> None:
-        """All ``links`` lead to one agent."""
+        """All ``links`` lead to one agent. A fast one gets up to ``most_loads`` batches at once."""
+        self._most_loads = most_loads
         self._links = links
         self._clock_s = clock_s
         self._slots = SLOTS_PER_LINK * len(links)
@@ -61,7 +65,7 @@ class Mover:
         """Begin with empty lines and new threads, of which a forked child inherits none."""
         self._pid = os.getpid()
         deadline_s = self._links[0].deadline_ms / 1e3
-        self._loads = LoadLine(self._slots, deadline_s)
+        self._loads = LoadLine(self._slots, deadline_s, self._most_loads)
         self._saves = SaveLine(
             self._slots, SAVE_DEADLINES * deadline_s, self._loads, MAX_SAVE_BACKLOG_BYTES
         )
@@ -178,8 +182,11 @@ class Mover:
         except Exception:
             _fail(job)
             turn.entry.is_cut = True
-        job.seconds += self._clock_s() - begun_s
+        ended_s = self._clock_s()
+        job.seconds += ended_s - begun_s
         with self._lock:
+            if job.is_load and flight is not None and not turn.entry.is_cut:
+                self._loads.note_duration(turn, ended_s - flight.sent_s)
             line.finish(turn, stalled_s)
             if self._saves.jobs and self._saves.is_due:
                 self._news[self._saves].notify()

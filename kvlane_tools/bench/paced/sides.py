@@ -30,7 +30,7 @@ KVLANE = "kvlane"
 _MODULE = "kvlane_tools.bench.peers.children.paced_child"
 _ENVIRONMENT = {"VLLM_LOGGING_LEVEL": "ERROR", "HF_HUB_OFFLINE": "1", "GLOO_SOCKET_IFNAME": "lo"}
 _PATIENCE_S = 3600.0
-_STAGING_BYTES = 64 * BLOCK_TOKENS * TOKEN_BYTES
+_STAGING_BYTES = 128 * BLOCK_TOKENS * TOKEN_BYTES
 """The default holds as many blocks of the 8B model."""
 _FRAME_BYTES, _PAYLOAD_BYTES = 1514, 1448
 _BURST_S, _QUEUE_BYTES = 0.002, 16 << 20

@@ -16,7 +16,7 @@ from host_driver.integrations.vllm.protocol.settings import ConnectorSettings
 from host_driver.integrations.vllm.worker import device_copies, layer_loads, row_tests
 from host_driver.integrations.vllm.worker.paged_cache import PagedCache
 from host_driver.integrations.vllm.worker.side import WorkerSide
-from host_driver.integrations.vllm.worker.staged_cache import BUFFERS, Buffer
+from host_driver.integrations.vllm.worker.staged_cache import LOAD_BUFFERS, Buffer
 from kvlane.keys import adopted_key
 from tests.engines import simulated_device
 from tests.engines.simulated_device import on_device
@@ -70,7 +70,7 @@ class Rank:
         with torch.inference_mode():
             self.cache = PagedCache(self.layers, 2 * blocks)
         if batch_blocks:
-            settings["staging_bytes"] = int(BUFFERS * batch_blocks * self.cache.block_bytes)
+            settings["staging_bytes"] = int(LOAD_BUFFERS * batch_blocks * self.cache.block_bytes)
         self.settings = ConnectorSettings(target="nowhere:1", **settings)
         self.worker = WorkerSide(self.agent, [self.cache], [ROOT], self.settings)
         self.names = [b"%d" % n for n in range(blocks)]

@@ -27,7 +27,7 @@ class ConnectorSettings(EngineSettings):
     """The longest that a request waits while none of its blocks arrives. It then computes them."""
     by_layer: bool = False
     """Compute a prompt while its layers arrive. The step's other requests wait for them too."""
-    staging_bytes: int = 128 << 20  # more spares the GIL, but delays short loads on a slow link
+    staging_bytes: int = 256 << 20  # larger batches spare the GIL, but delay short loads
     """Pinned memory for loads, and the same again for saves. Each holds four blocks at least."""
     split_heads: bool = False
     """Store each KV head by itself, so that engines of any tensor parallelism share blocks."""

@@ -17,7 +17,11 @@ from host_driver.integrations.vllm.protocol.shards import shard_roots
 from host_driver.integrations.vllm.worker.block_loads import Loader
 from host_driver.integrations.vllm.worker.block_saves import Saver
 from host_driver.integrations.vllm.worker.layer_loads import LayerLoader, Layers
-from host_driver.integrations.vllm.worker.staged_cache import BUFFERS, StagedCache
+from host_driver.integrations.vllm.worker.staged_cache import (
+    COPIED_BUFFERS,
+    LOAD_BUFFERS,
+    StagedCache,
+)
 from kvlane.capsule import Mark
 
 if TYPE_CHECKING:
@@ -41,11 +45,11 @@ class WorkerSide:
         self.figures = Figures()
         self._generation = Generation()
         widest = max(caches, key=lambda cache: cache.block_bytes)
-        new_memory = partial(widest.new_staging, settings.staging_bytes // BUFFERS)
+        new_memory = partial(widest.new_staging, settings.staging_bytes // LOAD_BUFFERS)
         new_staged = partial(StagedCache, caches, by_group, link, new_memory)
-        loading = new_staged()
+        loading = new_staged(LOAD_BUFFERS)
         self._keys = loading.keys
-        self._mover = Mover([link])
+        self._mover = Mover([link], most_loads=LOAD_BUFFERS - COPIED_BUFFERS)
         self.loads: Loader | LayerLoader
         if settings.by_layer:
             verifies = settings.driver.verify_checksums

@@ -15,7 +15,9 @@ from kvlane.capsule import KeyArray
 from kvlane.limits import KEY_BYTES
 from kvlane.transport.shared_pages import shared_pages_at
 
-BUFFERS = 2 * SLOTS_PER_LINK
+COPIED_BUFFERS = 2
+"""The device copies so many, while the wire has the others."""
+SAVE_BUFFERS, LOAD_BUFFERS = COPIED_BUFFERS + SLOTS_PER_LINK, 8
 
 
 class Cache(Protocol):
@@ -73,7 +75,7 @@ class Registry(Protocol):
 
 
 class StagedCache:
-    """Hands its buffers out in turn. The device copies half of them while the wire has the rest."""
+    """Hands its buffers out in turn."""
 
     def __init__(
         self,
@@ -81,6 +83,7 @@ class StagedCache:
         roots: Sequence[Sequence[bytes]],
         link: Registry,
         new_memory: Callable[[], NDArray[np.uint8]],
+        buffers: int = SAVE_BUFFERS,
     ) -> None:
         """``new_memory`` returns the memory of one buffer, which holds a block of any group."""
         self.caches = caches
@@ -88,7 +91,7 @@ class StagedCache:
         self.roots = roots
         """For each group, the root keys of the equal parts in which this rank stores a block."""
         self._link, self._new_memory = link, new_memory
-        self._buffers = deque(self._new_buffer() for _ in range(BUFFERS))
+        self._buffers = deque(self._new_buffer() for _ in range(buffers))
 
     def keys(self, group: int, names: Sequence[bytes]) -> KeyArray:
         """Return the keys of this rank's parts of blocks, block by block."""

@@ -45,6 +45,41 @@ def test_a_short_load_waits_only_for_the_two_batches_in_flight():
     assert loads.take().entry.job.request == "s"
 
 
+def depths(loads, batch_times_s):
+    """Return the batches in flight after each one that has arrived at the given pace."""
+    flying, found = deque(iter(loads.take, None)), []
+    for batch_s in batch_times_s:
+        turn = flying.popleft()
+        loads.note_duration(turn, turn.flying * batch_s)
+        loads.finish(turn, None)
+        flying.extend(iter(loads.take, None))
+        found.append(len(flying))
+    return found
+
+
+@pytest.mark.parametrize(
+    ("batch_times_ms", "expected"),
+    [
+        ([2] * 6, [3, 4, 5, 6, 6, 6]),
+        ([4.5] * 4, [3, 4, 4, 4]),
+        ([25] * 3, [2, 2, 2]),
+        ([2, 200, 200], [3, 2, 2]),
+        ([2] * 4 + [25] * 5, [3, 4, 5, 6, 5, 4, 3, 2, 2]),
+    ],
+)
+def test_the_batches_in_flight_follow_the_links_pace(batch_times_ms, expected):
+    loads = LoadLine(2, LIMIT_S, most_slots=6)
+    loads.add(job("l", 2000), 0)
+    assert depths(loads, [each / 1e3 for each in batch_times_ms]) == expected
+
+
+def test_short_loads_do_not_pass_for_a_fast_link():
+    loads = LoadLine(2, LIMIT_S, most_slots=6)
+    for _ in range(9):
+        loads.add(job("s", 1), 0)
+    assert depths(loads, [0.001] * 5) == [2] * 5
+
+
 @pytest.mark.parametrize(("direction", "order"), [(0, "bccaaa"), (1, "aaabcc")])
 def test_the_shortest_load_goes_first_and_saves_stay_in_order(direction, order):
     line = lines()[direction]

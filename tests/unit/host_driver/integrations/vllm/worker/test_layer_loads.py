@@ -16,7 +16,7 @@ from host_driver.integrations.vllm.protocol.figures import Figures
 from host_driver.integrations.vllm.protocol.plan import BlockRun
 from host_driver.integrations.vllm.worker import layer_loads
 from host_driver.integrations.vllm.worker.layer_loads import LayerLoader, Layers
-from host_driver.integrations.vllm.worker.staged_cache import BUFFERS, StagedCache
+from host_driver.integrations.vllm.worker.staged_cache import SAVE_BUFFERS, StagedCache
 from kvlane.keys import adopted_key
 from tests.support.engines.memory_cache import MemoryCache
 from tests.support.engines.sending_link import SendingLink
@@ -50,7 +50,7 @@ class Room:
         self.cache, self.link = MemoryCache(BLOCK_BYTES, LAYERS), LayeredLink()
         self.figures, self.now_s = Figures(), 0.0
         link: Any = self.link
-        self.staging = np.zeros((BUFFERS, BLOCK_BYTES), np.uint8)
+        self.staging = np.zeros((SAVE_BUFFERS, BLOCK_BYTES), np.uint8)
         staged = StagedCache([self.cache], [[ROOT]], link, iter(self.staging).__next__)
         self.mover = Mover([link], lambda: self.now_s)
         layers = Layers(NAMES, self.cache.layer_starts, verifies)
