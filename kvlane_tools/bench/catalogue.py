@@ -1,11 +1,10 @@
-"""The benchmarks by name, in the order in which ``kvlane bench all`` runs them, and studies."""
+"""The benchmarks by name, in the order in which ``make bench`` runs them, and studies."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from kvlane_tools.bench.ceiling import study as ceiling
 from kvlane_tools.bench.data_path import (
     breakdown,
     charts,
@@ -19,11 +18,11 @@ from kvlane_tools.bench.data_path import (
     trace,
 )
 from kvlane_tools.bench.features import cluster, conversations, lmcache_l2, nvmeof, security
-from kvlane_tools.bench.nic import engine, fabric, perftest
+from kvlane_tools.bench.nic import fabric, perftest
 from kvlane_tools.bench.ranks import study as ranks
 from kvlane_tools.bench.report import Printable, Report
 from kvlane_tools.bench.rounds import Progress
-from kvlane_tools.bench.steps import compression, offload
+from kvlane_tools.bench.steps import offload
 from kvlane_tools.bench.storage import (
     durability,
     index,
@@ -56,7 +55,6 @@ BENCHES: Mapping[str, Run] = {
     index.NAME: index.run,
     packing.NAME: _of_its_own_link(packing.run),
     conversations.NAME: _of_its_own_link(conversations.run),
-    engine.NAME: _of_its_own_link(engine.run),
     fabric.NAME: _of_its_own_link(fabric.run),
     perftest.NAME: _of_its_own_link(perftest.run),
     policy.NAME: _of_its_own_link(policy.run),
@@ -65,7 +63,6 @@ BENCHES: Mapping[str, Run] = {
     nvmeof.NAME: _of_its_own_link(nvmeof.run),
     recovery.NAME: _of_its_own_link(recovery.run),
     durability.NAME: _of_its_own_link(durability.run),
-    compression.NAME: _of_its_own_link(compression.run),
     offload.NAME: _of_its_own_link(offload.run),
     cluster.NAME: _of_its_own_link(cluster.run),
     security.NAME: security.run,
@@ -76,7 +73,6 @@ STUDIES: Mapping[str, Callable[[int, Progress], Printable]] = {
     charts.NAME: charts.run,
     breakdown.BREAKDOWN: breakdown.run,
     first_start.NAME: first_start.run,
-    ceiling.NAME: ceiling.run,
     ranks.NAME: ranks.run,
     scale.NAME: scale.run,
 }

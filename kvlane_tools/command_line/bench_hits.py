@@ -16,10 +16,9 @@ from kvlane.trace import read_trace
 from kvlane_tools.bench.features.agent_sessions import read_sessions
 from kvlane_tools.bench.full_tier import hits, prompts
 from kvlane_tools.bench.rounds import Progress
-from kvlane_tools.bench.storage.policy import CHAT_REQUESTS
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.replay_tiers import lacking_room
-from kvlane_tools.replay.chat import chat_requests
+from kvlane_tools.replay.chat import CHAT_REQUESTS, chat_requests
 
 _MAX_BLOCKS = 10_000_000
 

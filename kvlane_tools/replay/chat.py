@@ -33,6 +33,8 @@ from itertools import count, islice
 
 from kvlane.trace import Request
 
+CHAT_REQUESTS = 12_031
+"""The length of the public conversation trace."""
 BLOCK_TOKENS = 512
 
 

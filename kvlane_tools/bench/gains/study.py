@@ -18,10 +18,9 @@ from kvlane_tools.bench.gains.session_claims import session_claims
 from kvlane_tools.bench.gains.traces import TraceClaims
 from kvlane_tools.bench.paced.study import PARTS, PacedStudy
 from kvlane_tools.bench.rounds import Progress
-from kvlane_tools.bench.storage.policy import CHAT_REQUESTS
 from kvlane_tools.planning.accesses import flatten
 from kvlane_tools.planning.profile import LatencyProfile, load_profile, with_block_tokens
-from kvlane_tools.replay.chat import chat_requests
+from kvlane_tools.replay.chat import CHAT_REQUESTS, chat_requests
 
 NAME = "gains"
 

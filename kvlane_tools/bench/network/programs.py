@@ -1,4 +1,4 @@
-"""Agents and hosts as processes on the lab's machines."""
+"""Agents as processes on the lab's machines."""
 
 from __future__ import annotations
 
@@ -7,11 +7,9 @@ from functools import partial
 
 from host_driver.emulated import LaunchedAgent, spawn_program
 from kvlane_tools.bench.network.lab import UNPRIVILEGED, LabMachine, inside
-from kvlane_tools.bench.peers.child import Child, own_child
 
 AGENT_PORT = 50057
 _KVLANE = ("-P", "-m", "kvlane_tools.command_line.main")
-_DRIVER = "kvlane_tools.bench.peers.children.driver_child"
 
 
 def launch_agent(
@@ -23,9 +21,3 @@ def launch_agent(
     spawn = partial(spawn_program, program=(*_KVLANE, command), prefix=prefix)
     with inside(machine.path):
         return LaunchedAgent(["--ready-json", *options], spawn)
-
-
-def launch_host(machine: LabMachine, prefix: Sequence[str] = UNPRIVILEGED) -> Child:
-    """Start a ``DriverClient``. It needs a process, since gRPC's threads open its sockets."""
-    with inside(machine.path):
-        return own_child(_DRIVER, prefix)

@@ -16,9 +16,10 @@ from typing import Any
 from dpu_agent.security.cluster_key_file import add_key
 from kvlane.errors import KvlaneError
 from kvlane.transport.verbs.transports import TCP
+from kvlane_tools.bench.network.hosts import launch_host
 from kvlane_tools.bench.network.impairments import confined
 from kvlane_tools.bench.network.lab import Lab, LabMachine, inside
-from kvlane_tools.bench.network.programs import AGENT_PORT, launch_agent, launch_host
+from kvlane_tools.bench.network.programs import AGENT_PORT, launch_agent
 from kvlane_tools.bench.peers import bare_socket, memcached
 from kvlane_tools.bench.peers.child import Child, own_child
 from kvlane_tools.bench.peers.interface import BenchPeer

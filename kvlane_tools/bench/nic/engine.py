@@ -18,10 +18,7 @@ from emulator.roce.state import MAX_RD_ATOMIC
 from emulator.wire.frames import Burst
 from kvlane.transport.verbs.enums import AccessFlags, Mtu, QpState, QpType, SendFlags, WrOpcode
 from kvlane.transport.verbs.records import SEND_WR, WC, RecordArray, new_records
-from kvlane_tools.bench.report import Report, summarise
-from kvlane_tools.bench.rounds import Progress
 
-NAME = "engine"
 MESSAGE_BYTES = 1 << 20
 MESSAGES_PER_ROUND = 64
 _ACCESS = (
@@ -100,25 +97,3 @@ def packets_per_second(mtu: Mtu) -> float:
             a.engine.receive(b.burst, now)
     seconds = time.process_time() - start
     return MESSAGES_PER_ROUND * (MESSAGE_BYTES // mtu.nbytes) / seconds
-
-
-def _copies_per_second(mtu: Mtu) -> float:
-    """Return the packet payloads that memcpy copies per second of processor time."""
-    source, target = np.ones(MESSAGE_BYTES, np.uint8), np.zeros(MESSAGE_BYTES, np.uint8)
-    start = time.process_time()
-    for _ in range(4 * MESSAGES_PER_ROUND):
-        target[:] = source
-    seconds = time.process_time() - start
-    return 4 * MESSAGES_PER_ROUND * (MESSAGE_BYTES // mtu.nbytes) / seconds
-
-
-def run(rounds: int, progress: Progress) -> Report:
-    """Run the benchmark."""
-    report = Report()
-    for mtu in (Mtu.MTU_4096, Mtu.MTU_256):
-        progress(f"MTU {mtu.nbytes}")
-        pairs = [(packets_per_second(mtu), _copies_per_second(mtu)) for _ in range(rounds)]
-        ours, copies = ([rate / 1e6 for rate in side] for side in zip(*pairs, strict=True))
-        name, reference = f"engine-{mtu.nbytes}", "memcpy of the same payloads"
-        report.results.append(summarise(name, "Mpackets/s", ours, reference, copies))
-    return report

@@ -23,7 +23,7 @@ from kvlane_tools.bench.paced.pace import BLOCK_TOKENS, TOKEN_BYTES, Pace, Paced
 from kvlane_tools.bench.paced.workloads import Prompt, Trial, warm_up
 from kvlane_tools.bench.peers.child import Child
 from kvlane_tools.bench.peers.processes import PeerProcess
-from kvlane_tools.bench.peers.requests import redis_cache_command
+from kvlane_tools.bench.peers.servers import redis_cache_command
 from kvlane_tools.bench.peers.tiers import Tier, TierStarter, transfer_config
 
 KVLANE = "kvlane"

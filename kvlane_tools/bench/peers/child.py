@@ -14,18 +14,17 @@ from typing import Any
 
 from host_driver.config import EMULATED_START_TIMEOUT_MS
 from host_driver.emulated import agent_environment
+from kvlane_tools.bench.peers.children import serve
 from kvlane_tools.bench.peers.interface import PeerUnavailableError
 from kvlane_tools.bench.peers.processes import PEERS_FOLDER, Pausable, dying_with_us
 
 PEERS_PYTHON = PEERS_FOLDER / "bin" / "python"
-_SERVE_MODULE = "kvlane_tools.bench.peers.children.serve"
-_SERVE = Path(__file__).parent / "children" / f"{_SERVE_MODULE.rpartition('.')[2]}.py"
 _ANSWER_TIMEOUT_S = 120.0
 _LOG_TAIL_BYTES = 500
 
 
 class Child(Pausable):
-    """A running program of ``children``; ``close`` ends it."""
+    """A running program with a ``PEER``; ``close`` ends it."""
 
     answer_timeout_s = _ANSWER_TIMEOUT_S
 
@@ -121,5 +120,4 @@ def own_child(module: str, prefix: Sequence[str] = ()) -> Child:
 def _command(module: str, environment: Mapping[str, str], python: Path) -> Sequence[str]:
     """Return the command line. It unsets PYTHONPATH, which is meant for our interpreter."""
     settings = [f"{name}={value}" for name, value in environment.items()]
-    name = module.rpartition(".")[2]  # children are found beside serve.py
-    return ["env", "-u", "PYTHONPATH", *settings, str(python), str(_SERVE), name]
+    return ["env", "-u", "PYTHONPATH", *settings, str(python), serve.__file__, module]

@@ -17,11 +17,11 @@ from kvlane_tools.bench.peers.child import Child
 from kvlane_tools.bench.peers.interface import BenchPeer, Keys, PeerUnavailableError, Store
 from kvlane_tools.bench.peers.processes import PEERS_FOLDER, PeerProcess
 from kvlane_tools.bench.peers.servers import LOOPBACK
+from kvlane_tools.bench.peers.tiers import MOONCAKE_QUIET
 from kvlane_tools.ports import reserved_port
 
 MOONCAKE = "mooncake store over TCP"
 _MODULE = "kvlane_tools.bench.peers.children.mooncake_child"
-ENVIRONMENT = {"GLOG_minloglevel": "2", "MC_LOG_LEVEL": "ERROR"}
 _SEGMENT_BYTES = 2 << 30
 _BUFFER_BYTES = 256 << 20
 _LEASE_MS = 5000
@@ -64,7 +64,7 @@ class MooncakeServers(BenchPeer):
         return self._join(0, host, prefix)
 
     def _join(self, segment_bytes: int, host: str, prefix: Sequence[str]) -> Child:
-        child = Child(_MODULE, ENVIRONMENT, prefix=prefix)
+        child = Child(_MODULE, MOONCAKE_QUIET, prefix=prefix)
         sizes = {"segment_bytes": segment_bytes, "buffer_bytes": _BUFFER_BYTES}
         try:
             child.call("connect", master=self.address, host=host, **sizes)

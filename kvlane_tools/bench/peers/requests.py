@@ -7,22 +7,13 @@ from collections.abc import Sequence
 from kvlane_tools.bench.peers.child import Child, own_child
 from kvlane_tools.bench.peers.interface import BenchPeer
 from kvlane_tools.bench.peers.mooncake import MOONCAKE, MooncakeServers
-from kvlane_tools.bench.peers.processes import PeerProcess, find_program
+from kvlane_tools.bench.peers.processes import PeerProcess
 from kvlane_tools.bench.peers.redis import VALKEY
-from kvlane_tools.bench.peers.servers import LOOPBACK
+from kvlane_tools.bench.peers.servers import LOOPBACK, redis_cache_command
 
 SOCKET_CLIENT = "kvlane_tools.bench.peers.children.socket_child"
-_REDIS_ROOM = 1.27
-"""Redis's memory for a byte of a block: its header takes a power of two to jemalloc's next size."""
 _MOONCAKE_ROOM = 1 / 0.9
 """Mooncake evicts from 95 % of its memory down to 90 %."""
-
-
-def redis_cache_command(capacity_bytes: int, program: str = "redis-server") -> list[str]:
-    """Return the command of Redis or Valkey as an LRU cache, without an address."""
-    command = [find_program(program, f"install {program} (make bench-peers)")]
-    command += ["--port", "0", "--save", "", "--maxmemory-policy", "allkeys-lru"]
-    return [*command, "--maxmemory", str(int(capacity_bytes * _REDIS_ROOM))]
 
 
 def valkey_cache_command(capacity_bytes: int) -> list[str]:

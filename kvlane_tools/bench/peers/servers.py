@@ -14,15 +14,24 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from kvlane_tools.bench.peers.interface import PeerUnavailableError
-from kvlane_tools.bench.peers.processes import PeerProcess
+from kvlane_tools.bench.peers.processes import PeerProcess, find_program
 
 LOOPBACK = "127.0.0.1"
 _START_TIMEOUT_S = 1800.0
 """A first start fetches the model and compiles kernels, and several engines start at once."""
 _LOOK_EVERY_S = 0.1
 _LOG_TAIL_CHARS = 1000
+_REDIS_ROOM = 1.27
+"""Redis's memory for a byte of a block: its header takes a power of two to jemalloc's next size."""
 _GROUP_FIELD = 2
 """The place of the process group among the fields that follow the name in proc_pid_stat(5)."""
+
+
+def redis_cache_command(capacity_bytes: int, program: str = "redis-server") -> list[str]:
+    """Return the command of Redis or Valkey as an LRU cache, without an address."""
+    command = [find_program(program, f"install {program} (make bench-peers)")]
+    command += ["--port", "0", "--save", "", "--maxmemory-policy", "allkeys-lru"]
+    return [*command, "--maxmemory", str(int(capacity_bytes * _REDIS_ROOM))]
 
 
 class GroupServer(PeerProcess):

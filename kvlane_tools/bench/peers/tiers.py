@@ -12,7 +12,6 @@ from typing import Any
 
 from host_driver.emulated import EmulatedAgent, parse_emulated
 from kvlane_tools.bench.peers.interface import PeerUnavailableError
-from kvlane_tools.bench.peers.mooncake import ENVIRONMENT as MOONCAKE_QUIET
 from kvlane_tools.bench.peers.processes import PEERS_FOLDER
 from kvlane_tools.bench.peers.servers import LOOPBACK, GroupServer
 from kvlane_tools.bench.workload import UDP
@@ -20,6 +19,7 @@ from kvlane_tools.ports import reserved_port
 
 CONNECTORS_FOLDER = PEERS_FOLDER / "connectors"
 """The peers' folders, which ``scripts/install-bench-peers --connectors`` fills."""
+MOONCAKE_QUIET = {"GLOG_minloglevel": "2", "MC_LOG_LEVEL": "ERROR"}
 _LMCACHE_QUIET = {"LMCACHE_TRACK_USAGE": "false", "DO_NOT_TRACK": "1"}
 _MOONCAKE_BUFFER_BYTES = 64 << 20
 

@@ -21,8 +21,7 @@ from kvlane_tools.bench.ceiling.rank import THREADS, busiest_ns, launched_agent,
 from kvlane_tools.bench.paced.sides import engine_environment
 from kvlane_tools.bench.peers.child import Child
 from kvlane_tools.bench.peers.interface import PeerFailedError, PeerUnavailableError
-from kvlane_tools.bench.peers.requests import redis_cache_command
-from kvlane_tools.bench.peers.servers import LOOPBACK, GroupServer
+from kvlane_tools.bench.peers.servers import LOOPBACK, GroupServer, redis_cache_command
 from kvlane_tools.bench.peers.tiers import Tier, TierStarter, transfer_config
 from kvlane_tools.bench.ranks.study import measure_case
 from kvlane_tools.bench.report import Goal, Report, summarise

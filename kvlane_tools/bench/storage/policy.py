@@ -17,7 +17,7 @@ from kvlane_tools.bench.report import BenchResult, Goal, Report, summarise, unri
 from kvlane_tools.bench.rounds import Measure, Progress, Rounds, alternate
 from kvlane_tools.planning.accesses import Accesses, flatten
 from kvlane_tools.planning.planner import hits_of
-from kvlane_tools.replay.chat import chat_requests
+from kvlane_tools.replay.chat import CHAT_REQUESTS, chat_requests
 
 NAME = "policy"
 GOAL = Goal(1)
@@ -40,8 +40,6 @@ CLASSES: Mapping[str, str] = {
 """The libcachesim class to compare each policy with. It has no ``reuse``, so LRU stands in. Its
 LRUK keeps no history, unlike ours."""
 
-CHAT_REQUESTS = 12_031
-"""The length of the public conversation trace."""
 _CHAT_SEED = 1
 
 

@@ -11,10 +11,10 @@ import pytest
 from click.testing import CliRunner
 
 from kvlane.kernels.jit import JIT_ENABLED
+from kvlane_tools.bench import command as cli
 from kvlane_tools.bench.peers.interface import PeerUnavailableError
 from kvlane_tools.bench.peers.libcachesim import LIBCACHESIM, LibCacheSim
 from kvlane_tools.bench.storage import policy
-from kvlane_tools.command_line import bench as cli
 from kvlane_tools.replay.chat import chat_requests
 from tests.support.requirements import lacking
 

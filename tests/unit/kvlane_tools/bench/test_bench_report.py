@@ -7,6 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from kvlane.errors import ConfigError
+from kvlane_tools.bench import command as cli
 from kvlane_tools.bench.data_path.charts import Curves, Point
 from kvlane_tools.bench.report import (
     Better,
@@ -18,7 +19,6 @@ from kvlane_tools.bench.report import (
     unrivalled,
 )
 from kvlane_tools.bench.rounds import Progress
-from kvlane_tools.command_line import bench as cli
 
 
 def test_the_ratio_is_ours_over_theirs_and_the_median_of_the_rounds() -> None:
