@@ -180,9 +180,9 @@ interop-upstream: setup ## Run rdma-core's tests on soft-RoCE and the emulator; 
 
 cluster-soak: setup ## Inject faults into simulated clusters and a real one (root); SEEDS=n TRACE=file
 	$(PYTEST) tests/property/test_cluster_*.py -k planted
-	$(BIN)/python -m kvlane_tools.world agents --seeds $(SEEDS) --jobs $$(nproc) --dense
-	$(BIN)/python -m kvlane_tools.world agents --seeds $$((($(SEEDS) + 9) / 10)) --jobs $$(nproc)
-	$(BIN)/python -m kvlane_tools.world faults --seeds $$((($(SEEDS) + 2) / 3))
+	$(BIN)/python -m tests.world agents --seeds $(SEEDS) --jobs $$(nproc) --dense
+	$(BIN)/python -m tests.world agents --seeds $$((($(SEEDS) + 9) / 10)) --jobs $$(nproc)
+	$(BIN)/python -m tests.world faults --seeds $$((($(SEEDS) + 2) / 3))
 	$(BIN)/python -m tests.soak.cluster faults $(if $(TRACE),--trace '$(TRACE)') $(ARGS)
 	$(BIN)/python -m tests.soak.cluster repair
 
@@ -222,8 +222,8 @@ proto: setup ## Regenerate the gRPC code from proto/
 bench-peers: ## Install the stores that the benchmarks compare with (root)
 	scripts/install-bench-peers
 
-bench: .venv/.core ## Measure this machine's data path; ARGS='NAME --rounds n'
-	$(BIN)/kvlane bench $(if $(ARGS),$(ARGS),all)
+bench: .venv/.core ## Run a study; ARGS='NAME --rounds n', or ARGS=--help
+	@$(BIN)/python -m tests.studies $(if $(ARGS),$(ARGS),all)
 
 clean: ## Remove .venv and all build products
 	rm -rf .venv .tools build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis \

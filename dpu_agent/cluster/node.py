@@ -2,7 +2,7 @@
 
 An edge calls ``receive``, ``tick`` and ``search`` with the time. After each call it sends
 ``take_datagrams()``, starts ``mail.exchanges`` and ``requests.transfers``, and sets its timer to
-``due_at()``. ``dpu_agent.features.cluster`` and ``kvlane_tools.world.machine`` are the two edges.
+``due_at()``. ``dpu_agent.features.cluster`` and ``tests.world.machine`` are the two edges.
 
 Invariants:
 - Once changes are taken in, a member whose journal is not current withholds its blocks.

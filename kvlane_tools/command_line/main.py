@@ -27,7 +27,7 @@ GROUPS = {
         "plan": "Simulate a trace's hit rates by policy and capacity.",
         "size": "Compute a model's blocks, and the settings that fit them.",
         "codec": "Fit a model's tables, and compare the lossy steps.",
-        "bench": "Measure this machine's data path.",
+        "bench": "Measure a tier's gains, and this machine's ceilings.",
     },
     "Run an agent": {
         "agent": "Run the agent, the daemon on the DPU.",

@@ -12,8 +12,8 @@ import time
 from pathlib import Path
 from statistics import median
 
-from kvlane_tools.bench.data_path import first_start
 from tests.arm64.root import build_wheel, install
+from tests.studies.data_path import first_start
 from tests.support.repository import copy_listed
 from tests.systemd.root import PYTHON_VERSION
 

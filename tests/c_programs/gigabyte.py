@@ -17,8 +17,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane_tools.bench.peers.children.nixl_child import NixlEnd
 from tests.c_programs.side_channel import LOOPBACK, SideChannel
+from tests.studies.peers.children.nixl_child import NixlEnd
 
 BLOCKS = 1024
 BLOCK_BYTES = 1 << 20

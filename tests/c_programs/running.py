@@ -19,11 +19,11 @@ from emulator.cm.rendezvous import has_cm_listener
 from emulator.devices.config import FabricConfig
 from emulator.ibverbs.server import DeviceServer
 from emulator.nic.profiles import LENIENT
-from kvlane_tools.bench.nic.perftest_keys import key_folder
 from kvlane_tools.bench.peers.child import PEERS_PYTHON
 from kvlane_tools.bench.peers.processes import PEERS_FOLDER, dying_with_us
 from kvlane_tools.ports import reserved_port
 from tests.c_programs.table import CONDA_PACKAGE, WHEELS, ProgramEnding, ProgramRow
+from tests.studies.nic.perftest_keys import key_folder
 from tests.support.repository import ROOT
 
 INSTALL = "run scripts/install-c-programs"

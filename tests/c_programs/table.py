@@ -6,7 +6,7 @@ import re
 from dataclasses import dataclass, replace
 from enum import Enum
 
-from kvlane_tools.bench.nic.perftest_keys import AES_XTS_OPTIONS
+from tests.studies.nic.perftest_keys import AES_XTS_OPTIONS
 
 GIB = 1 << 30
 LOSS = "drop=0.01"

@@ -20,7 +20,7 @@ import pytest
 
 from dpu_agent.security.cluster_key_file import add_key
 from kvlane.control.tls import make_certificates
-from kvlane_tools.bench.network.lab import Lab, LabMachine, inside
+from kvlane_tools.bench.lab import Lab, LabMachine, inside
 from tests.deployment.tools import pod_of, tool, variables_of
 from tests.support.networks.network_layouts import new_lab
 from tests.support.waiting import wait_until

@@ -6,11 +6,11 @@ from random import Random
 import pytest
 
 from dpu_agent.cluster.settings import SharedSettings
-from kvlane_tools.world.agents.agent import Site
-from kvlane_tools.world.agents.hosts import Hosts
-from kvlane_tools.world.agents.story import config_of
-from kvlane_tools.world.network import Network
 from tests.support.cluster.operated_cluster import Operated
+from tests.world.agents.agent import Site
+from tests.world.agents.hosts import Hosts
+from tests.world.agents.story import config_of
+from tests.world.network import Network
 
 
 @pytest.fixture

@@ -12,9 +12,9 @@ from dpu_agent.features.conversations.collection import Collection
 from dpu_agent.tenants.config import TenantConfig
 from kvlane.control.v1.conversations_pb2 import ReadConversationRequest
 from kvlane.errors import StaleVersionError
-from kvlane_tools.world.agents.chats import commit_rows
-from kvlane_tools.world.agents.hosts import PLAIN
 from tests.support.cluster.operated_cluster import ADDRESSES, CHAT, records
+from tests.world.agents.chats import commit_rows
+from tests.world.agents.hosts import PLAIN
 
 pytestmark = pytest.mark.slow
 MAX_AGE_S, STEPS = 40, 30

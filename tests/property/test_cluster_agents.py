@@ -37,14 +37,14 @@ from kvlane.capsule import KeyStatus
 from kvlane.errors import ConversationUnavailableError
 from kvlane.kernels.jit import JIT_ENABLED
 from kvlane.keys import key_names
-from kvlane_tools.world.agents.agent import SimulatedAgent
-from kvlane_tools.world.agents.chats import Chat, Chats
-from kvlane_tools.world.agents.claims import Claims as Checker
-from kvlane_tools.world.agents.hosts import PLAIN
-from kvlane_tools.world.agents.lanes import put_blocks
-from kvlane_tools.world.agents.story import run_seed
-from kvlane_tools.world.machine import key_rows
 from tests.support.cluster.operated_cluster import ADDRESSES, ETCD, committed
+from tests.world.agents.agent import SimulatedAgent
+from tests.world.agents.chats import Chat, Chats
+from tests.world.agents.claims import Claims as Checker
+from tests.world.agents.hosts import PLAIN
+from tests.world.agents.lanes import put_blocks
+from tests.world.agents.story import run_seed
+from tests.world.machine import key_rows
 
 pytestmark = pytest.mark.slow
 SEEDS = 20 if JIT_ENABLED else 1
@@ -236,7 +236,7 @@ def test_a_conversation_that_cannot_be_found_does_not_end_a_drain(new_cluster, m
 
 def test_a_seed_is_the_same_story_in_another_process(monkeypatch):
     monkeypatch.setenv("PYTHONHASHSEED", "12345")
-    command = sys.executable, "-m", "kvlane_tools.world", "agents", "--seed", "1", "--seeds", "1"
+    command = sys.executable, "-m", "tests.world", "agents", "--seed", "1", "--seeds", "1"
     replayed = subprocess.run(command, capture_output=True, text=True, check=True)
     assert str(run_seed(1)) in replayed.stdout
 

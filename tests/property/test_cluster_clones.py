@@ -3,8 +3,8 @@
 import pytest
 
 from kvlane.capsule import KeyStatus
-from kvlane_tools.world.agents.loop import VirtualEnvironment
 from tests.support.cluster.operated_cluster import ADDRESSES, committed, forget, heal, part, stop
+from tests.world.agents.loop import VirtualEnvironment
 
 pytestmark = pytest.mark.slow
 

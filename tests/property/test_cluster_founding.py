@@ -7,10 +7,10 @@ import pytest
 from dpu_agent.features.conversations.keeper import Keeper
 from kvlane.capsule import KeyStatus
 from kvlane.errors import ConversationUnavailableError
-from kvlane_tools.world.agents.cluster import host_of
-from kvlane_tools.world.agents.etcd import SETTINGS_KEY
-from kvlane_tools.world.agents.sockets import PORT
 from tests.support.cluster.operated_cluster import ADDRESSES, KEY, NAME, stop
+from tests.world.agents.cluster import host_of
+from tests.world.agents.etcd import SETTINGS_KEY
+from tests.world.agents.sockets import PORT
 
 pytestmark = pytest.mark.slow
 

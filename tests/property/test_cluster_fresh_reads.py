@@ -11,7 +11,6 @@ from dpu_agent.features.cluster.conversations.members import ConversationMembers
 from dpu_agent.features.conversations.catalogue import COPIES, OWN
 from kvlane.cluster.v1.conversation_calls_pb2 import ConversationAnswer
 from kvlane.errors import ConversationUnavailableError
-from kvlane_tools.world.agents.chats import Chats
 from tests.support.cluster.operated_cluster import (
     ADDRESSES,
     CHAT,
@@ -22,6 +21,7 @@ from tests.support.cluster.operated_cluster import (
     records,
     stop,
 )
+from tests.world.agents.chats import Chats
 
 pytestmark = pytest.mark.slow
 

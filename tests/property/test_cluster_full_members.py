@@ -11,9 +11,6 @@ from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.features.conversations.catalogue import OWN
 from kvlane.capsule import KeyStatus
 from kvlane.errors import KvlaneError
-from kvlane_tools.world.agents import disk
-from kvlane_tools.world.agents.hosts import PLAIN, key_of
-from kvlane_tools.world.agents.lanes import BLOCK_BYTES
 from tests.support.cluster.operated_cluster import (
     ADDRESSES,
     CHAT,
@@ -24,6 +21,9 @@ from tests.support.cluster.operated_cluster import (
     stop,
     store_value,
 )
+from tests.world.agents import disk
+from tests.world.agents.hosts import PLAIN, key_of
+from tests.world.agents.lanes import BLOCK_BYTES
 
 pytestmark = pytest.mark.slow
 

@@ -6,9 +6,9 @@ from importlib import import_module
 import pytest
 
 from dpu_agent.cluster.limits import SECOND
-from kvlane_tools.world.agents.story import run_seed
 from tests.support.cluster.operated_cluster import ADDRESSES
 from tests.support.repository import module_name, package_files
+from tests.world.agents.story import run_seed
 
 PACKAGES = "kvlane.cluster.", "dpu_agent.features.cluster.", "dpu_agent.features.values."
 

@@ -18,11 +18,11 @@ from dpu_agent.data.arena import plain_arena
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.features.cluster.journal.journal_file import JournalFile
 from kvlane.capsule import KeyStatus
-from kvlane_tools.world.agents.agent import SimulatedAgent
-from kvlane_tools.world.agents.hosts import PLAIN, key_of
-from kvlane_tools.world.agents.lanes import BLOCK_BYTES
-from kvlane_tools.world.machine import key_rows
 from tests.support.cluster.operated_cluster import ADDRESSES, forget
+from tests.world.agents.agent import SimulatedAgent
+from tests.world.agents.hosts import PLAIN, key_of
+from tests.world.agents.lanes import BLOCK_BYTES
+from tests.world.machine import key_rows
 
 pytestmark = pytest.mark.slow
 KEYS = [key_of(PLAIN, number) for number in range(4)]
@@ -64,7 +64,7 @@ class Members:
 
     def add(self, *, has_files=True):
         kind = SimulatedAgent if has_files else AgentWithoutFiles
-        with patch("kvlane_tools.world.agents.cluster.SimulatedAgent", kind):
+        with patch("tests.world.agents.cluster.SimulatedAgent", kind):
             self.cluster.add()
         self.cluster.wait(5)
         assert bool(self.node(-1).roster.me.member.files_id) == has_files

@@ -14,8 +14,8 @@ from dpu_agent.cluster.membership import roster
 from dpu_agent.features.conversations.catalogue import OWN
 from kvlane.capsule import KeyStatus
 from kvlane.errors import ConversationUnavailableError
-from kvlane_tools.world.agents.hosts import PLAIN, key_of
 from tests.support.cluster.operated_cluster import ADDRESSES, CHAT, ETCD, records
+from tests.world.agents.hosts import PLAIN, key_of
 
 pytestmark = pytest.mark.slow
 KEPT_S, EVENTS, KEYS = 100, 8, 4

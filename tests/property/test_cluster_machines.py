@@ -4,12 +4,12 @@ import pytest
 
 from dpu_agent.cluster.placement.copies import CopyPlan
 from kvlane.capsule import KeyStatus
-from kvlane_tools.world.agents.chats import PROMPT
-from kvlane_tools.world.agents.cluster import host_of
-from kvlane_tools.world.agents.hosts import PLAIN, key_of
-from kvlane_tools.world.agents.loop import VirtualEnvironment
-from kvlane_tools.world.agents.story import run_seed
 from tests.support.cluster.operated_cluster import ADDRESSES, CHAT, records, stop, store_value
+from tests.world.agents.chats import PROMPT
+from tests.world.agents.cluster import host_of
+from tests.world.agents.hosts import PLAIN, key_of
+from tests.world.agents.loop import VirtualEnvironment
+from tests.world.agents.story import run_seed
 
 pytestmark = pytest.mark.slow
 WRITES = 6

@@ -14,7 +14,6 @@ from dpu_agent.features.backup.known_blocks import Origin
 from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.errors import KvlaneError
-from kvlane_tools.world.agents.hosts import PLAIN
 from tests.support.cluster.operated_cluster import (
     ADDRESSES,
     drop_blocks,
@@ -25,6 +24,7 @@ from tests.support.cluster.operated_cluster import (
     stop,
     store_value,
 )
+from tests.world.agents.hosts import PLAIN
 
 pytestmark = pytest.mark.slow
 KEPT_S = 60

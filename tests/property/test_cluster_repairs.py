@@ -16,9 +16,9 @@ from dpu_agent.features.cluster.replication import copies
 from dpu_agent.offload.key_directory import KeyDirectory
 from kvlane.capsule import KeyStatus
 from kvlane.errors import ConversationUnavailableError
-from kvlane_tools.world.agents.chats import Chat
-from kvlane_tools.world.agents.hosts import PLAIN, SECRET, key_of
 from tests.support.cluster.operated_cluster import ADDRESSES, KEY, hold, stop
+from tests.world.agents.chats import Chat
+from tests.world.agents.hosts import PLAIN, SECRET, key_of
 
 pytestmark = pytest.mark.slow
 

@@ -8,9 +8,9 @@ from dpu_agent.features.conversations.writes import Writes
 from kvlane.control.conversations import blocks_message
 from kvlane.control.v1.conversations_pb2 import WriteConversationRequest
 from kvlane.errors import ConversationUnavailableError
-from kvlane_tools.world.agents.chats import commit_rows
-from kvlane_tools.world.machine import key_rows
 from tests.support.cluster.operated_cluster import ADDRESSES, CHAT
+from tests.world.agents.chats import commit_rows
+from tests.world.machine import key_rows
 
 pytestmark = pytest.mark.slow
 

@@ -9,10 +9,10 @@ from click.testing import CliRunner
 from dpu_agent.cluster.limits import RESTART_GRACE_NS, SECOND
 from dpu_agent.cluster.placement.copies import CopyPlan
 from kvlane.capsule import KeyStatus
-from kvlane_tools.world.__main__ import main
-from kvlane_tools.world.agents.hosts import Blocks, Hosts
-from kvlane_tools.world.agents.story import run_seed
 from tests.support.cluster.operated_cluster import ADDRESSES, KEY, part
+from tests.world.__main__ import main
+from tests.world.agents.hosts import Blocks, Hosts
+from tests.world.agents.story import run_seed
 
 pytestmark = pytest.mark.slow
 
@@ -83,6 +83,6 @@ def test_a_planted_fault_is_found_and_its_command_replays_it(name, monkeypatch):
     monkeypatch.setattr(f"dpu_agent.cluster.{name}", fault)
     verdicts = map(run_seed, sorted(range(200), key=likely_seed.__ne__))
     told = str(next(each for each in verdicts if complaint in "".join(each.faults)))
-    replayed = CliRunner().invoke(main, told.rpartition("kvlane_tools.world ")[2])
+    replayed = CliRunner().invoke(main, told.rpartition("tests.world ")[2])
     assert replayed.exit_code == 1
     assert told in replayed.output

@@ -15,7 +15,6 @@ from dpu_agent.features.values import ties
 from dpu_agent.features.values.member_survey import MemberSurvey
 from dpu_agent.features.values.restoring import ValueSurvey
 from kvlane.errors import CapacityError, KvlaneError
-from kvlane_tools.world.agents.cluster import host_of
 from tests.support.cluster.operated_cluster import (
     ADDRESSES,
     forget,
@@ -24,6 +23,7 @@ from tests.support.cluster.operated_cluster import (
     retrieve_value,
     store_value,
 )
+from tests.world.agents.cluster import host_of
 
 pytestmark = pytest.mark.slow
 in_both_places = pytest.mark.parametrize("stores", [1, 2], ids=["other place", "same place"])

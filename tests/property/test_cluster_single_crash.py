@@ -11,9 +11,6 @@ from dpu_agent.features.cluster.conversations.agreement import Agreement
 from dpu_agent.features.conversations import ancestry, parcels
 from dpu_agent.features.conversations.catalogue import OWN
 from kvlane.errors import ConversationUnavailableError
-from kvlane_tools.world.agents.chats import PROMPT, commit_rows
-from kvlane_tools.world.agents.crash import SingleCrash
-from kvlane_tools.world.agents.loop import MachineClock, VirtualLoop
 from tests.support.cluster.operated_cluster import (
     ADDRESSES,
     CHAT,
@@ -22,6 +19,9 @@ from tests.support.cluster.operated_cluster import (
     records,
     with_and_without_etcd,
 )
+from tests.world.agents.chats import PROMPT, commit_rows
+from tests.world.agents.crash import SingleCrash
+from tests.world.agents.loop import MachineClock, VirtualLoop
 
 pytestmark = pytest.mark.slow
 

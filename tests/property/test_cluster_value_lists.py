@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from dpu_agent.features.values.keys import KeyMap
-from kvlane_tools.world.agents.nvme import NAMESPACE
 from tests.support.cluster.operated_cluster import ADDRESSES, store_value
+from tests.world.agents.nvme import NAMESPACE
 
 pytestmark = pytest.mark.slow
 

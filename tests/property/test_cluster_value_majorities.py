@@ -8,7 +8,6 @@ import pytest
 
 from dpu_agent.cluster.limits import SECOND
 from kvlane.errors import KvlaneError
-from kvlane_tools.world.agents.cluster import host_of
 from tests.support.cluster.operated_cluster import (
     ADDRESSES,
     forget,
@@ -18,6 +17,7 @@ from tests.support.cluster.operated_cluster import (
     stop,
     store_value,
 )
+from tests.world.agents.cluster import host_of
 
 
 def read_or_refusal(machine):

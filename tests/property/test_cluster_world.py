@@ -10,9 +10,9 @@ from click.testing import CliRunner
 from dpu_agent.cluster.directory import search
 from kvlane.capsule import KeyStatus
 from kvlane.kernels.jit import JIT_ENABLED
-from kvlane_tools.world import experiments
-from kvlane_tools.world.__main__ import main
-from kvlane_tools.world.fault_mix import run_seed
+from tests.world import experiments
+from tests.world.__main__ import main
+from tests.world.fault_mix import run_seed
 
 SEEDS = 30 if JIT_ENABLED else 4
 LIKELY_SEEDS = {"after its DELETE": 21, "a confirmed DELETE has left a copy": 13}
@@ -70,7 +70,7 @@ def test_a_planted_bug_is_found_and_its_command_replays_it(
     monkeypatch.setattr(f"dpu_agent.cluster.{part}", bug)
     seeds = sorted(range(200), key=LIKELY_SEEDS.get(complaint, 0).__ne__)
     told = next(text for text in map(str, map(run_seed, seeds)) if complaint in text)
-    replayed = CliRunner().invoke(main, told.rpartition("kvlane_tools.world ")[2])
+    replayed = CliRunner().invoke(main, told.rpartition("tests.world ")[2])
     assert replayed.exit_code == 1
     assert told in replayed.output
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from kvlane_tools.world.agents.chats import Chat
-from kvlane_tools.world.agents.hosts import PLAIN
 from tests.support.cluster.operated_cluster import ADDRESSES, CHAT, hold, records
+from tests.world.agents.chats import Chat
+from tests.world.agents.hosts import PLAIN
 
 pytestmark = pytest.mark.slow
 DAY_MS = 86_400_000

@@ -15,9 +15,9 @@ from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.tenant_keys import TenantKeys
 from kvlane.capsule import KeyStatus
 from kvlane.errors import ConfigError
-from kvlane_tools.world.agents.chats import Chat
-from kvlane_tools.world.agents.hosts import SECRET, key_of
 from tests.support.cluster.operated_cluster import ADDRESSES, heal, part
+from tests.world.agents.chats import Chat
+from tests.world.agents.hosts import SECRET, key_of
 
 NAMESPACES = [f"{SECRET}/{each}" for each in "abcd"]
 

@@ -8,7 +8,7 @@ import sys
 import venv
 from pathlib import Path
 
-from kvlane_tools.bench.data_path.first_start import FIRST_BLOCK
+from tests.studies.data_path.first_start import FIRST_BLOCK
 from tests.support.repository import ROOT
 from tests.warm.numba_releases import vllm_packages
 

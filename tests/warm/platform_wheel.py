@@ -12,7 +12,7 @@ import pytest
 
 from kvlane.kernels.jit import shipped
 from kvlane.kernels.jit.dispatch import SUFFIX
-from kvlane_tools.bench.data_path.first_start import FIRST_BLOCK, install, start
+from tests.studies.data_path.first_start import FIRST_BLOCK, install, start
 from tests.support.repository import ROOT, run_python
 from tests.warm import numba_releases
 from tests.warm.sample_project import prepare, run_sample

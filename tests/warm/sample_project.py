@@ -13,7 +13,7 @@ from pathlib import Path
 
 import click
 
-from kvlane_tools.bench.data_path.first_start import install
+from tests.studies.data_path.first_start import install
 from tests.support.repository import ROOT, run_python
 
 SAMPLE = ROOT / "examples" / "pytest_project"

@@ -1,4 +1,4 @@
-# Every step, in software. The rates are those of one AMD EPYC core: `kvlane bench offload`.
+# Every step, in software. The rates are those of one AMD EPYC core: `make bench ARGS=offload`.
 name: emulator
 max_buffer_mib: 16
 gb_per_s:

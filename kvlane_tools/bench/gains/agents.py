@@ -38,7 +38,7 @@ from kvlane_tools.bench.workload import (
 )
 from kvlane_tools.fabric.playing import FabricRun
 from kvlane_tools.fabric.scenario import read_scenario
-from kvlane_tools.world.experiments import directory_costs, spread
+from tests.world.experiments import directory_costs, spread
 
 _BLOCK_TOKENS, _SMALL_BYTES, _CALLS = 256, 4096, 2000
 _LEAST_CAPACITY_BYTES, _UPDATES, _LOSS = 256 * MIB, 20, 0.01

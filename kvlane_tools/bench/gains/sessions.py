@@ -11,7 +11,7 @@ from random import Random
 from typing import Any, NamedTuple
 
 from kvlane.errors import ConfigError, TraceFormatError
-from kvlane_tools.bench.features.agent_sessions import HASH_TOKENS, session_lines
+from kvlane_tools.bench.agent_sessions import HASH_TOKENS, session_lines
 
 BLOCK_TOKENS = 32
 """vLLM's least block on a processor."""

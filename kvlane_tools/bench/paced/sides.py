@@ -17,8 +17,8 @@ from typing import Any
 import kvlane
 import kvlane_tools
 from kvlane_tools.bench.gains.engine import VLLM_ENVIRONMENT
-from kvlane_tools.bench.network.lab import Lab, inside
-from kvlane_tools.bench.network.programs import AGENT_PORT, launch_agent
+from kvlane_tools.bench.lab import Lab, inside
+from kvlane_tools.bench.lab_agents import AGENT_PORT, launch_agent
 from kvlane_tools.bench.paced.pace import BLOCK_TOKENS, TOKEN_BYTES, Pace, PacedModel
 from kvlane_tools.bench.paced.workloads import Prompt, Trial, warm_up
 from kvlane_tools.bench.peers.child import Child

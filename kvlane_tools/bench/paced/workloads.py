@@ -11,7 +11,7 @@ from typing import NamedTuple, Protocol
 
 from kvlane.errors import ConfigError
 from kvlane.trace import Request
-from kvlane_tools.bench.features.agent_sessions import HASH_TOKENS
+from kvlane_tools.bench.agent_sessions import HASH_TOKENS
 from kvlane_tools.bench.gains.sessions import TracedSession, TracedTurn
 from kvlane_tools.bench.paced.pace import LONGEST_TOKENS
 from kvlane_tools.replay.chat import LogNormal

@@ -7,8 +7,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from kvlane_tools.bench.network.lab import inside
-from kvlane_tools.bench.network.programs import AGENT_PORT
+from kvlane_tools.bench.lab import inside
+from kvlane_tools.bench.lab_agents import AGENT_PORT
 from tests.engines.manual import printed, running
 from tests.engines.vllm.test_printed_commands import (
     PATIENCE_S,

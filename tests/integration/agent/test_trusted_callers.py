@@ -25,8 +25,8 @@ from host_driver.connection.channel import open_channel
 from host_driver.emulated import agent_environment
 from kvlane.control.tls import make_certificates
 from kvlane.transport.verbs.transports import TRANSPORTS
-from kvlane_tools.bench.network.lab import inside
-from kvlane_tools.bench.network.programs import launch_agent
+from kvlane_tools.bench.lab import inside
+from kvlane_tools.bench.lab_agents import launch_agent
 from tests.support.networks.network_layouts import new_lab
 from tests.support.networks.visitor import REFUSED, SERVED
 from tests.support.waiting import wait_until

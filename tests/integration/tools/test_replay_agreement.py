@@ -15,7 +15,6 @@ from dpu_agent.tiers.movers.eviction import reserve_blocks
 from host_driver import DriverConfig
 from host_driver.control import ControlClient
 from kvlane.trace import Request, read_trace
-from kvlane_tools.bench.full_tier import hits
 from kvlane_tools.command_line.replay import ReplayJob
 from kvlane_tools.command_line.virtual_run import virtual_tiers
 from kvlane_tools.planning.accesses import flatten
@@ -23,6 +22,7 @@ from kvlane_tools.planning.hierarchy import Outcome, VirtualTier, run_hierarchy,
 from kvlane_tools.replay.report import ReplayResult
 from kvlane_tools.replay.runner import ReplayOptions
 from kvlane_tools.replay.workload import Workload
+from tests.studies.full_tier import hits
 from tests.support.agent_process import AgentProcess
 from tests.support.waiting import wait_until
 

@@ -14,9 +14,9 @@ from contextlib import ExitStack, closing, contextmanager
 import pytest
 
 from kvlane.control.tls import make_certificates
-from kvlane_tools.bench.network.hosts import launch_host
-from kvlane_tools.bench.network.lab import inside
-from kvlane_tools.bench.network.programs import AGENT_PORT, launch_agent
+from kvlane_tools.bench.lab import inside
+from kvlane_tools.bench.lab_agents import AGENT_PORT, launch_agent
+from tests.studies.network.hosts import launch_host
 from tests.support.networks import network_layouts as layouts
 from tests.support.networks.network_layouts import laid_out, new_lab
 

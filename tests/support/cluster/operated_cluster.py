@@ -9,9 +9,9 @@ from dpu_agent.cluster.limits import SECOND
 from dpu_agent.features.conversations.catalogue import COPIES
 from kvlane.control.v1.conversations_pb2 import ChangeConversationRequest, ReadConversationRequest
 from kvlane.errors import ConversationUnavailableError
-from kvlane_tools.world.agents.chats import Chat, Chats
-from kvlane_tools.world.agents.cluster import Cluster, host_of
-from kvlane_tools.world.agents.hosts import PLAIN, key_of
+from tests.world.agents.chats import Chat, Chats
+from tests.world.agents.cluster import Cluster, host_of
+from tests.world.agents.hosts import PLAIN, key_of
 
 KEY = key_of(PLAIN, 0)
 CHAT = Chat(PLAIN, "chat", is_held=False)

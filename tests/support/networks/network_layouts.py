@@ -1,4 +1,4 @@
-"""Everyday networks between a host and agents, built in the lab of ``kvlane bench network``.
+"""Everyday networks between a host and agents, built in the lab of ``make bench ARGS=network``.
 
 A layout changes a freshly wired lab, and returns the target that the host's user would write.
 """
@@ -9,8 +9,8 @@ import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 
-from kvlane_tools.bench.network.lab import CABLES, Lab, LabUnavailableError, inside
-from kvlane_tools.bench.network.programs import AGENT_PORT
+from kvlane_tools.bench.lab import CABLES, Lab, LabUnavailableError, inside
+from kvlane_tools.bench.lab_agents import AGENT_PORT
 from kvlane_tools.bench.peers.processes import PeerProcess
 from tests.support.requirements import lacking
 

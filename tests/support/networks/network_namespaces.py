@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 
-from kvlane_tools.bench.network.lab import inside
+from kvlane_tools.bench.lab import inside
 from tests.support.requirements import lacking
 
 _cables = itertools.count()

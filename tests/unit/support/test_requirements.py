@@ -121,7 +121,7 @@ OTHER_REASONS = {
         f"tests/unit/kvlane_tools/fabric/test_fabric_{name}.py": "interpreted, scenarios take hours"
         for name in ("scenarios", "files", "equipment", "report")
     },
-    "tests/unit/kvlane_tools/bench/test_bench_trace.py": "interpreted, five agents take minutes",
+    "tests/unit/studies/test_bench_trace.py": "interpreted, five agents take minutes",
     "tests/unit/kvlane_tools/bench/test_bench_gains.py": "interpreted, the study takes minutes",
     "tests/integration/driver/test_ordinary_buffers.py": "interpreted, its megabytes take minutes",
     "tests/integration/driver/test_mapped_buffers.py": "interpreted, its megabytes take minutes",

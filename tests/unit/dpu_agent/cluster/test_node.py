@@ -12,10 +12,10 @@ from dpu_agent.cluster.membership.timing import TIMINGS
 from dpu_agent.cluster.settings import SharedSettings
 from kvlane.capsule import KeyStatus, Opcode
 from kvlane.cluster.v1.gossip_pb2 import Packet
-from kvlane_tools.world.checkers import Hosts, block_of, directory_faults, membership_faults
-from kvlane_tools.world.fault_mix import chain_of
-from kvlane_tools.world.machine import Machine, key_rows
-from kvlane_tools.world.world import World, address_of
+from tests.world.checkers import Hosts, block_of, directory_faults, membership_faults
+from tests.world.fault_mix import chain_of
+from tests.world.machine import Machine, key_rows
+from tests.world.world import World, address_of
 
 PLACED = SharedSettings(mirror_members=0)
 KEYS = chain_of(0, 40)

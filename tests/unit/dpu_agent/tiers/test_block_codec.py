@@ -21,7 +21,7 @@ from dpu_agent.tiers.ssd.encoded_block import (
 )
 from kvlane.errors import StorageFormatError
 from kvlane.limits import MAX_BLOCK_BYTES
-from kvlane_tools.bench.steps.kv_blocks import kv_block
+from tests.studies.steps.kv_blocks import kv_block
 from tests.support.storage.cold_payloads import BlockMemory, noise, numbers
 from tests.support.storage.found_records import found_of
 

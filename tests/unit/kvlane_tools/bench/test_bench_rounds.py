@@ -9,9 +9,9 @@ import pytest
 
 from kvlane_tools.bench.peers.interface import PeerFailedError, PeerUnavailableError, turn
 from kvlane_tools.bench.peers.processes import PeerProcess, find_program
-from kvlane_tools.bench.peers.registry import start
 from kvlane_tools.bench.report import Report
 from kvlane_tools.bench.rounds import alternate, best
+from tests.studies.peers.registry import start
 
 
 class Recorded:

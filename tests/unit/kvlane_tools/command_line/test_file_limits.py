@@ -24,7 +24,7 @@ from kvlane.base.settings.config import load_file
 from kvlane.base.text.saved_files import UnreadableFileError, read_text
 from kvlane.errors import KvlaneError
 from kvlane.trace import read_trace
-from kvlane_tools.bench.features.agent_sessions import read_sessions
+from kvlane_tools.bench.agent_sessions import read_sessions
 from kvlane_tools.bench.gains.agents import compression
 from kvlane_tools.bench.gains.sessions import read_traced_sessions
 from kvlane_tools.bench.paced.pace import measured_model

@@ -13,12 +13,12 @@ from dpu_agent.cluster.limits import BUCKET_SHIFT, MAX_ASKED_HOLDERS, MS, SECOND
 from dpu_agent.cluster.membership.roster import DEAD
 from dpu_agent.cluster.settings import SharedSettings
 from kvlane.capsule import KeyStatus, Opcode
-from kvlane_tools.world import scale
-from kvlane_tools.world.checkers import Hosts, directory_faults
-from kvlane_tools.world.fault_mix import chain_of
-from kvlane_tools.world.machine import key_rows
-from kvlane_tools.world.scale import ask
-from kvlane_tools.world.world import World
+from tests.world import scale
+from tests.world.checkers import Hosts, directory_faults
+from tests.world.fault_mix import chain_of
+from tests.world.machine import key_rows
+from tests.world.scale import ask
+from tests.world.world import World
 
 KEYS = chain_of(0, 600)
 LARGE = MAX_ASKED_HOLDERS + 4

@@ -9,10 +9,10 @@ from dpu_agent.cluster.limits import MS, SECOND
 from dpu_agent.cluster.placement.homes import fingerprints_of
 from dpu_agent.features.cluster.directory import block_changes
 from dpu_agent.features.cluster.directory.announcer import BlockAnnouncer
-from kvlane_tools.world.agents.loop import MachineClock, VirtualLoop
-from kvlane_tools.world.world import World
 from tests.support.blocks import random_keys
 from tests.support.storage.plain_stores import make_store, put
+from tests.world.agents.loop import MachineClock, VirtualLoop
+from tests.world.world import World
 
 KEYS, NEW = random_keys(6000, 1), random_keys(1, 2)
 

@@ -11,10 +11,10 @@ from dpu_agent.cluster.membership.roster import rumor_of
 from dpu_agent.features.cluster.replication.offer_window import MOST_OFFERS
 from dpu_agent.features.cluster.replication.shares import Shares
 from kvlane.cluster.v1.gossip_pb2 import Member
-from kvlane_tools.world.agents.loop import MachineClock, VirtualLoop
-from kvlane_tools.world.fault_mix import chain_of
-from kvlane_tools.world.machine import key_rows
-from kvlane_tools.world.network import Network
+from tests.world.agents.loop import MachineClock, VirtualLoop
+from tests.world.fault_mix import chain_of
+from tests.world.machine import key_rows
+from tests.world.network import Network
 
 NEWCOMER = rumor_of(Member(address="10.0.0.1:7946", boot=1, capacity_bytes=1))
 

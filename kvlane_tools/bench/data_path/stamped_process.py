@@ -1,8 +1,0 @@
-"""Runs ``kvlane agent`` as a program that knows the backend of ``stamps``."""
-
-from kvlane_tools.bench.data_path.stamps import stamped_backend
-from kvlane_tools.command_line.agent import agent
-
-if __name__ == "__main__":
-    with stamped_backend():
-        agent()

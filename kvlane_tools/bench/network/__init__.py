@@ -1,1 +1,0 @@
-"""``kvlane bench network``, and the lab of network namespaces that it shares with the tests."""

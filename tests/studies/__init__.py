@@ -1,0 +1,1 @@
+"""The studies that serve the project: each feeds a page or guards a target."""

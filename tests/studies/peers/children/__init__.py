@@ -1,0 +1,1 @@
+"""Programs that run in another interpreter, through ``kvlane_tools.bench.peers.child``."""
