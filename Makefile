@@ -37,7 +37,7 @@ INTERPRETED_QUICK := tests/integration/driver/test_kv_commands.py tests/unit/kvl
 CHECKED ?= -m 'checked or not (slow or long)' tests/integration/agent/test_agent_model.py \
 	$(addprefix tests/integration/,cluster driver nvmeof offload storage transports) tests/fuzz \
 	$(addprefix tests/unit/dpu_agent/,cache data features/nvmeof offload segments tiers) \
-	$(addprefix tests/unit/,emulator/pcie emulator/roce host_driver/command_queue kvlane/transport)
+	$(addprefix tests/unit/,emulator/roce host_driver/command_queue kvlane/transport)
 
 .PHONY: help setup demo demo-cluster cluster-soak copies-soak test test-quick test-slow test-checked test-long test-nojit test-nojit-quick warm-check install-check entries wheel arm64 conda litmus deploy-check deploy-quick faults lost-agent upgrade-soak systemd store-soak model-soak offload-soak conformance conformance-soak c-programs c-programs-soak engines pyverbs interop interop-upstream roce-soak fuzz-soak crash-soak lint format proto bench bench-peers clean
 

@@ -23,8 +23,6 @@ from emulator.nic.assembly import NicParts, assemble_nic
 from emulator.nic.links import PCIE, RAW, UDP, LinkPlace, open_link
 from emulator.nic.options import NicOptions
 from emulator.nic.softnic import SoftNic
-from emulator.pcie.channels import automatic_channels
-from emulator.pcie.device import PcieDevice
 from emulator.roce.attributes import REQUIRED, AddressHandle, QpAttributes, QpCaps, QpMask
 from emulator.roce.queue_pairs import MAX_READ_WINDOW_BYTES
 from kvlane.base.settings.config import load_mapping, parse_endpoint
@@ -32,6 +30,8 @@ from kvlane.base.system.anonymous_pages import HUGE_PAGE_BYTES as HUGE_PAGE_BYTE
 from kvlane.base.system.anonymous_pages import anonymous_memory as anonymous_memory
 from kvlane.errors import ConfigError, VerbsError
 from kvlane.kernels.jit import JIT_ENABLED
+from kvlane.transport.shm.channels import automatic_channels
+from kvlane.transport.shm.device import ShmDevice
 from kvlane.transport.verbs.calls import VerbCalls
 from kvlane.transport.verbs.enums import AccessFlags, Mtu, QpState, QpType
 from kvlane.transport.verbs.protocols import (
@@ -397,15 +397,15 @@ class EmulatedDevice:
 options_type = NicOptions
 
 
-def open_device(options: Mapping[str, object]) -> EmulatedDevice | PcieDevice:
+def open_device(options: Mapping[str, object]) -> EmulatedDevice | ShmDevice:
     """Open an emulated NIC; see ``NicOptions`` for what ``options`` may hold."""
     chosen = load_mapping(NicOptions, options, where="device.options")
     return _open_pcie(chosen, 1) if chosen.link == PCIE else EmulatedDevice(chosen)
 
 
-def _open_pcie(options: NicOptions, device_count: int) -> PcieDevice:
+def _open_pcie(options: NicOptions, device_count: int) -> ShmDevice:
     channels = options.channels or automatic_channels(device_count)
-    return PcieDevice(channels=channels, directory=options.directory, revocable=options.revocable)
+    return ShmDevice(channels=channels, directory=options.directory, revocable=options.revocable)
 
 
 def open_cm_port(options: Mapping[str, object], host: str) -> CmPort:
@@ -435,7 +435,7 @@ def open_listener(options: Mapping[str, object], host: str, port: int) -> CmPort
 
 def open_ports(
     options: Mapping[str, object], count: int
-) -> Sequence[EmulatedDevice] | Sequence[PcieDevice]:
+) -> Sequence[EmulatedDevice] | Sequence[ShmDevice]:
     """Open ``count`` NICs, or only one if the options name an interface, a capture or a trace. If
     ``listen`` names a UDP port, they use consecutive ports or raise ``ConfigError``."""
     chosen = load_mapping(NicOptions, options, where="device.options")

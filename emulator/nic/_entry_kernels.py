@@ -5,7 +5,6 @@ All but ``doze`` need the NIC's lock.
 
 from __future__ import annotations
 
-from emulator.driving.faults import Fault
 from emulator.roce import _queue_kernels as queues
 from emulator.roce._completion_kernels import forget_events
 from emulator.roce._receive_kernels import receive_burst
@@ -26,6 +25,7 @@ from kvlane.kernels.native.rawmem import (
 )
 from kvlane.kernels.native.records import Address, Function, dtype_of
 from kvlane.transport.verbs.calls import FAULT, PostResult
+from kvlane.transport.verbs.faults import Fault
 from kvlane.transport.verbs.records import RecvWr, SendWr, Wc
 
 SCRATCH_WORDS = 8

@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from emulator.link.faults import FaultPlan
 from emulator.nic import links
 from emulator.nic.links import AUTO_MTU, PCIE, UDP
-from emulator.pcie.channels import AUTO_CHANNELS
 from emulator.roce.congestion.settings import DCQCN_DOC, parse_dcqcn
 from kvlane.base.settings.agent_settings import SharedNicOptions
 from kvlane.base.settings.config import parse_endpoint, setting
 from kvlane.errors import ConfigError
+from kvlane.transport.shm.channels import AUTO_CHANNELS
 from kvlane.transport.verbs.transports import traffic_class_setting
 
 _PACKET_OPTIONS = (

@@ -14,8 +14,6 @@ from contextlib import contextmanager
 
 import numpy as np
 
-from emulator.driving.device_lock import guard
-from emulator.driving.faults import fault_error, verb_calls
 from emulator.link.calls import CompiledLink, LinkCalls, LinkCover, calls_of
 from emulator.nic import _entry_kernels as kernels
 from emulator.nic._entry_kernels import SCRATCH_WORDS, SOFT_NIC
@@ -27,6 +25,8 @@ from kvlane.kernels.native.calls import Callbacks
 from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.calls import VerbCalls
 from kvlane.transport.verbs.device_lock import waking_lock
+from kvlane.transport.verbs.faults import fault_error, verb_calls
+from kvlane.transport.verbs.forks import guard
 from kvlane.transport.verbs.records import RecordArray, new_records
 
 _BURST_FRAMES = 256

@@ -23,7 +23,7 @@ from emulator.roce.state import (
     mr_at,
 )
 from emulator.wire._byte_kernels import signed
-from emulator.wire._summed_copy_kernels import copy_and_sum
+from kvlane.kernels._summed_copy_kernels import copy_and_sum
 from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.atomics import prefetch
 from kvlane.kernels.native.calls import call

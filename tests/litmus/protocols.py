@@ -27,7 +27,8 @@ class Protocol(NamedTuple):
 
 _LOCK = "dpu_agent/base/_ticket_kernels.py"
 _RING, _SLEEP, _ACCESS, _HELP = (
-    f"emulator/pcie/_{name}_kernels.py" for name in ("ring", "sleep", "access", "channel")
+    f"proto/kvlane/transport/shm/_{name}_kernels.py"
+    for name in ("ring", "sleep", "access", "channel")
 )
 _WORDS, _BRIDGE = (
     "proto/kvlane/kernels/native/_sleep_kernels.py",
@@ -126,7 +127,9 @@ PROTOCOLS = {
         (_POLLED, USER),
     ),
     "pcie-flag": Protocol(
-        PUBLISHES, (USER, "emulator/pcie/_bounce_kernels.py:_store: store_own("), (_POLLED, USER)
+        PUBLISHES,
+        (USER, "proto/kvlane/transport/shm/_bounce_kernels.py:_store: store_own("),
+        (_POLLED, USER),
     ),
     # A demotion counts its copy below, and takes the upper tier's lock before it counts there.
     "demoted-block": Protocol(PUBLISHES, (USER, f"{_LOCK}:enter: ticket = "), (_COUNT, _COUNT)),

@@ -56,8 +56,8 @@ def test_the_macros_of_the_c_library_have_the_assumed_order() -> None:
 def test_control_a_weaker_source_shows(
     call: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    copy_listed(tmp_path, ["emulator/pcie"])
-    source = tmp_path / "emulator/pcie/_sleep_kernels.py"
+    copy_listed(tmp_path, ["proto/kvlane/transport/shm"])
+    source = tmp_path / "proto/kvlane/transport/shm/_sleep_kernels.py"
     source.write_text(source.read_text().replace(call, "plain("))
     monkeypatch.setattr(assembly, "ROOT", tmp_path)
     assert assembly.rows_of(PROTOCOLS["pcie-sleep"]) != RECORDED["pcie-sleep"]["rows"]

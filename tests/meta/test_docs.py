@@ -61,9 +61,9 @@ def test_no_file_names_a_missing_page() -> None:
 
 
 def test_control_links_to_internals() -> None:
-    text = "[a](../docs/internals/pcie.md#order) [b](../docs/storage.md) [c](#here)"
+    text = "[a](../docs/internals/shm.md#order) [b](../docs/storage.md) [c](#here)"
     linked = documents.pages_linked(text, ROOT / "deploy/README.md", INTERNALS)
-    assert linked == {INTERNALS / "pcie.md"}
+    assert linked == {INTERNALS / "shm.md"}
 
 
 def test_control_missing_pages(tmp_path: Path) -> None:

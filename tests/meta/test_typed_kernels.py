@@ -10,7 +10,7 @@ from tests.support.repository import module_name, package_files
 
 TYPED = (
     *("dpu_agent", "host_driver.command_queue", "kvlane.transport"),
-    *("emulator.roce", "emulator.pcie", "emulator.nic", "emulator.link", "emulator.ibverbs"),
+    *("emulator.roce", "kvlane.transport.shm", "emulator.nic", "emulator.link", "emulator.ibverbs"),
 )
 UNTYPED = ("dpu_agent.cache.policy", "dpu_agent.features.traffic")
 """Their kernels work on memory of their own, which no block passes."""

@@ -36,7 +36,7 @@ _FILES = "--nvme=. --nvme-capacity=64MiB --nvme-segment=8MiB"
 _TRACE = "trace.jsonl"
 _VIRTUAL = f"{_KVLANE} replay {_TRACE} --virtual --tier=dram=1GiB --tier=nvme=4GiB"
 _POLICY_SETS = tuple(warm_ups.policy_sets(POLICIES))
-_NICS = ("nic-udp", "nic-pcie", warm_ups.TCP, warm_ups.HARDWARE)
+_NICS = ("nic-udp", "nic-shm", warm_ups.TCP, warm_ups.HARDWARE)
 _START = (*_NICS, warm_ups.AGENT, warm_ups.DRIVER, *_POLICY_SETS)
 
 
@@ -57,7 +57,7 @@ def _tests(*names: str) -> str:
 RECIPES = {
     "nic-udp": Recipe((f"{_SERVE} udp",), ("emulator", "kvlane.kernels.native._sleep_kernels")),
     warm_ups.AGENT: Recipe((f"{_SERVE} udp",), ("dpu_agent", "kvlane."), _POLICY_SETS),
-    "nic-pcie": Recipe((f"{_SERVE} pcie",), ("emulator", "kvlane.")),
+    "nic-shm": Recipe((f"{_SERVE} pcie",), ("emulator", "kvlane.")),
     warm_ups.TCP: Recipe(
         (_tests("kvlane/transport/verbs/test_verbs_contract") + " -k tcp",),
         ("kvlane.transport.tcp", "kvlane.kernels.native._sleep_kernels"),

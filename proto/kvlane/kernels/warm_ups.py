@@ -33,7 +33,7 @@ def device_sets(verbs: str, options: Mapping[str, object]) -> list[str]:
         return [TCP]
     if verbs != "emulator":
         return [HARDWARE]
-    return ["nic-pcie" if options.get("link") == "pcie" else "nic-udp"]
+    return ["nic-shm" if options.get("link") == "pcie" else "nic-udp"]
 
 
 def policy_sets(policies: Iterable[str]) -> list[str]:

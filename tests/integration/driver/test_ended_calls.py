@@ -18,10 +18,10 @@ import pytest
 from click.testing import CliRunner
 
 import host_driver
-from emulator.pcie.connections import Connections
 from host_driver import DriverConfig
 from host_driver.command_queue.interrupts import is_deferring
 from kvlane.errors import DeadlineError, KvlaneError, TransferError
+from kvlane.transport.shm.connections import Connections
 from kvlane_tools.command_line.cluster import cluster
 from tests.support.agent_process import AgentProcess
 from tests.support.blocks import random_keys

@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 import host_driver
-from emulator.pcie import device
 from host_driver.connection.session import Session
 from kvlane.errors import VerbsError
+from kvlane.transport.shm import device
 from tests.support.driver.driver_calls import chain, payload
 
 MIB = 1 << 20

@@ -6,10 +6,10 @@ from contextlib import closing
 import numpy as np
 import pytest
 
-from emulator.pcie.layout import CHANNEL_ACTIVE
 from host_driver.integrations.vllm.protocol.plan import BlockRun
 from kvlane.namespace import Namespace
 from kvlane.transport.shared_pages import new_shared_pages, shared_pages_at
+from kvlane.transport.shm.layout import CHANNEL_ACTIVE
 from tests.support.agent_process import AgentProcess
 from tests.support.driver.driver_calls import frozen
 from tests.support.engines.small_engine import SmallRank

@@ -3,7 +3,7 @@
 import errno
 
 import host_driver
-from emulator.pcie.peers import PeerDevice, Peers
+from kvlane.transport.shm.peers import PeerDevice, Peers
 from tests.support.agent_process import AgentProcess
 from tests.support.blocks import random_keys
 

@@ -241,7 +241,7 @@ def _start_in_guest(ends: Ends, words: list[str], variables: Mapping[str, str], 
 def _compile_outside(ends: Ends) -> None:
     """The guest's emulated processor would take many minutes for these."""
     variables = os.environ | _compiler_settings(ends) | {"KVLANE_LAZY_KERNELS": "0"}
-    sets = "nic-hardware", "nic-pcie", "nic-tcp", "agent", "driver", "policy-lru"
+    sets = "nic-hardware", "nic-shm", "nic-tcp", "agent", "driver", "policy-lru"
     sets += "nvme", "nvme-rdma"
     subprocess.run([COMMAND, "compile", *sets], env=variables, check=True)
 

@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from emulator.pcie.device import PcieDevice, PcieQp
-from emulator.pcie.peers import why_not_reached
+from kvlane.transport.shm.device import ShmDevice, ShmQp
+from kvlane.transport.shm.peers import why_not_reached
 from kvlane.transport.verbs.enums import AccessFlags, SendFlags, WcStatus, WrOpcode
 from kvlane.transport.verbs.protocols import QpEndpoint, QpOptions
 from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC, new_records
@@ -50,11 +50,11 @@ class Done(NamedTuple):
 class End:
     """A device with queue pairs, which have numbers, and memory, which has names."""
 
-    def __init__(self, device: PcieDevice) -> None:
+    def __init__(self, device: ShmDevice) -> None:
         self.device = device
         self._warnings = _Warnings()
         self._cq = device.create_cq(4096)
-        self._qps: list[PcieQp] = []
+        self._qps: list[ShmQp] = []
         self._memory: dict[str, NDArray[np.uint8]] = {}
         self._regions: dict[str, Any] = {}
         self._sums: list[NDArray[np.uint32]] = []
@@ -201,14 +201,14 @@ class End:
 
     def close(self) -> None:
         self.device.close()
-        logging.getLogger("emulator.pcie").removeHandler(self._warnings)
+        logging.getLogger("kvlane.transport.shm").removeHandler(self._warnings)
 
 
 class _Warnings(logging.Handler):
     def __init__(self) -> None:
         super().__init__(logging.WARNING)
         self.texts: list[str] = []
-        logging.getLogger("emulator.pcie").addHandler(self)
+        logging.getLogger("kvlane.transport.shm").addHandler(self)
 
     def emit(self, record: logging.LogRecord) -> None:
         self.texts.append(record.getMessage())
@@ -288,7 +288,7 @@ def joined(near: EndProcess, far: EndProcess, **options: int) -> None:
 def _serve(link: Connection, prepare: Callable[[], None] | None) -> None:
     if prepare is not None:
         prepare()
-    end = End(PcieDevice())
+    end = End(ShmDevice())
     while True:
         if not link.poll(0):
             if not end.device.progress():
@@ -300,7 +300,7 @@ def _serve(link: Connection, prepare: Callable[[], None] | None) -> None:
             return
         if method == "renew":
             end.close()
-            end = End(PcieDevice(**options))
+            end = End(ShmDevice(**options))
             link.send(None)
             continue
         try:

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 
-from emulator.pcie._channel_kernels import copy_and_sum
+from kvlane.transport.shm._channel_kernels import copy_and_sum
 
 _THREADS = 4
 _BLOCK_BYTES = 256 << 10

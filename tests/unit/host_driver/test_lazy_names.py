@@ -46,5 +46,5 @@ def test_a_fork_pauses_grpc_then_locks_the_nic_and_then_the_compiler(tmp_path):
     done = run_python(["-c", FORK_HANDLERS], cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     turn = done.stdout.split()[::-1].index
-    nic = turn("emulator.driving.device_lock")
+    nic = turn("kvlane.transport.verbs.forks")
     assert turn("host_driver.connection.control_pause") < nic < turn("kvlane.kernels.jit.forking")

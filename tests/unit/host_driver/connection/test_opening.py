@@ -17,7 +17,7 @@ AGENT = {"agent", "policy-lru"}
     [
         ("127.0.0.1:1", {"driver"}),  # the agent has yet to name its transports
         ("emulated:", UDP | AGENT),
-        ("emulated:?link=pcie&policy=arc", AGENT | {"driver", "nic-pcie", "policy-arc"}),
+        ("emulated:?link=pcie&policy=arc", AGENT | {"driver", "nic-shm", "policy-arc"}),
         ("emulated:?nvme=folder", UDP | AGENT | {"tiers"}),
         ("emulated:?hbm=1MiB", UDP | AGENT | {"tiers"}),
     ],

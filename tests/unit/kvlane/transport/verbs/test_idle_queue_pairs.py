@@ -7,7 +7,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from emulator.pcie import layout
+from kvlane.transport.shm import layout
 from kvlane.transport.tcp._verb_kernels import KEEPALIVE_NS, NEVER_PARKED
 from kvlane.transport.tcp.records import FrameKind
 from kvlane.transport.verbs.enums import WcStatus, WrOpcode
