@@ -10,7 +10,7 @@ import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING, cast
 
 import numpy as np
@@ -30,7 +30,7 @@ from kvlane.base.system.anonymous_pages import HUGE_PAGE_BYTES as HUGE_PAGE_BYTE
 from kvlane.base.system.anonymous_pages import anonymous_memory as anonymous_memory
 from kvlane.errors import ConfigError, VerbsError
 from kvlane.kernels.jit import JIT_ENABLED
-from kvlane.transport.shm.channels import automatic_channels
+from kvlane.transport.shm import backend as shm
 from kvlane.transport.shm.device import ShmDevice
 from kvlane.transport.verbs.calls import VerbCalls
 from kvlane.transport.verbs.enums import AccessFlags, Mtu, QpState, QpType
@@ -400,12 +400,12 @@ options_type = NicOptions
 def open_device(options: Mapping[str, object]) -> EmulatedDevice | ShmDevice:
     """Open an emulated NIC; see ``NicOptions`` for what ``options`` may hold."""
     chosen = load_mapping(NicOptions, options, where="device.options")
-    return _open_pcie(chosen, 1) if chosen.link == PCIE else EmulatedDevice(chosen)
+    return _open_pcie(chosen, 1)[0] if chosen.link == PCIE else EmulatedDevice(chosen)
 
 
-def _open_pcie(options: NicOptions, device_count: int) -> ShmDevice:
-    channels = options.channels or automatic_channels(device_count)
-    return ShmDevice(channels=channels, directory=options.directory, revocable=options.revocable)
+def _open_pcie(options: NicOptions, count: int) -> Sequence[ShmDevice]:
+    names = (each.name for each in fields(shm.ShmOptions))
+    return shm.open_ports({name: getattr(options, name) for name in names}, count)
 
 
 def open_cm_port(options: Mapping[str, object], host: str) -> CmPort:
@@ -440,7 +440,7 @@ def open_ports(
     ``listen`` names a UDP port, they use consecutive ports or raise ``ConfigError``."""
     chosen = load_mapping(NicOptions, options, where="device.options")
     if chosen.link == PCIE:
-        return [_open_pcie(chosen, count) for _ in range(count)]
+        return _open_pcie(chosen, count)
     alone = chosen.link == RAW or chosen.pcap or chosen.trace
     with ExitStack() as undo:
         devices: list[EmulatedDevice] = []

@@ -48,6 +48,7 @@ from kvlane.errors import ConfigError, VerbsError
 from kvlane.kernels.jit.ahead import compile_sets
 from kvlane.kernels.warm_ups import (
     CODEC,
+    EMULATED_NIC,
     ENCRYPTION,
     EVENTS,
     OFFLOAD,
@@ -194,11 +195,12 @@ def _kernel_sets(config: AgentConfig, *, colder: bool, events: bool) -> list[str
     policies = [config.store.policy, config.hbm.policy, config.nvme.policy]
     for tenant in config.tenants.values():
         policies += map(tenant.policy_in, ("store", "hbm", "nvme"))
+    names = [name for feature in features_of(config) for name in feature.kernel_sets(config)]
+    names += [name for device in devices_of(config) for name in device_sets(*device)]
     return [
-        *(name for feature in features_of(config) for name in feature.kernel_sets(config)),
-        *(name for device in devices_of(config) for name in device_sets(*device)),
+        *names,
         *agent_sets(policies, colder=colder),
-        *([PSP] if config.security.tls_directory and config.device.verbs == "emulator" else []),
+        *([PSP] if config.security.tls_directory and EMULATED_NIC in names else []),
         *([TENANTS] if config.tenant_table().shares else []),
         *([CODEC] if config.offload.tables_directory else []),
         *([ENCRYPTION] if config.offload.key_directory else []),

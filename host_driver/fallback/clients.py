@@ -21,6 +21,7 @@ from host_driver.fallback.supervisor import Supervisor
 from host_driver.sync import SyncDpu
 from kvlane.errors import ConfigError
 from kvlane.namespace import Namespace
+from kvlane.transport.verbs.transports import SHM, transport_of
 
 _AGENTS_PART = 0.75
 """The part of a call's deadline that the agent gets. The pool answers in the rest."""
@@ -82,7 +83,7 @@ async def connect_with_fallback(
 
 def following(asked: Attachment) -> Supervisor:
     """Open a plain connection to ``cluster://``. Its calls fail while no member serves it."""
-    on_pcie = asked.config.device_options.get("link") == "pcie"
+    on_pcie = transport_of(asked.config.verbs, asked.config.device_options) == SHM
     memory = LastingMemory(asked.config.staging_bytes if on_pcie else None)
     fallback, timeout_ms = (
         FallbackConfig(policy="fail", good_beats=1),
@@ -107,7 +108,7 @@ def _supervised(asked: Attachment, fallback: object) -> Supervisor:
         raise ConfigError(f"fallback is {fallback!r}; pass host_driver.FallbackConfig(policy=...)")
     config = asked.config
     link = parse_emulated(asked.target).link if is_emulated(asked.target) else ""
-    on_pcie = config.device_options.get("link", link) == "pcie"
+    on_pcie = transport_of(config.verbs, {"link": link, **config.device_options}) == SHM
     timeout_ms = int(_AGENTS_PART * config.operation_timeout_ms) - on_pcie * _FROZEN_COPY_MS
     if timeout_ms < 1:
         raise ConfigError(

@@ -16,6 +16,7 @@ from host_driver.fallback.members import MemberChoice
 from kvlane.base.settings.config import parse_endpoint
 from kvlane.cluster.v1.cluster_pb2 import ListMembersResponse
 from kvlane.errors import KvlaneError
+from kvlane.transport.verbs.transports import SHM, transport_of
 
 _LOOK_EVERY_S = 2.0
 _LEAST_LINGER_S, _MOST_LINGER_S = 0.2, 600.0
@@ -32,8 +33,8 @@ class MemberMoves:
             config,
             switch,
         )
-        # The pcie link reaches only the agents of this machine.
-        self._learns = self._choice.spreads or config.device_options.get("link") != "pcie"
+        is_local = transport_of(config.verbs, config.device_options) == SHM
+        self._learns = self._choice.spreads or not is_local
         self._look_at_s, self._left_at_s = 0.0, dict[Session, float]()
         self._has_listed = False
         self.doubt = self._choice.doubt

@@ -11,6 +11,7 @@ TENANTS = "tenants"
 EVENTS = "events"
 CLUSTER = "cluster"
 PSP = "psp"
+EMULATED_NIC = "nic-udp"
 HARDWARE = "nic-hardware"
 TCP = "nic-tcp"
 PYVERBS = "pyverbs"
@@ -31,9 +32,9 @@ def device_sets(verbs: str, options: Mapping[str, object]) -> list[str]:
     """Return the kernel sets that a NIC needs."""
     if verbs == "tcp":
         return [TCP]
-    if verbs != "emulator":
-        return [HARDWARE]
-    return ["nic-shm" if options.get("link") == "pcie" else "nic-udp"]
+    if verbs == "shm" or options.get("link") == "pcie":
+        return ["nic-shm"]
+    return [EMULATED_NIC if verbs == "emulator" else HARDWARE]
 
 
 def policy_sets(policies: Iterable[str]) -> list[str]:

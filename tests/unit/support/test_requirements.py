@@ -134,7 +134,7 @@ OTHER_REASONS = {
     "tests/unit/host_driver/connection/test_route.py": "without a route there is no source address",
     "tests/engines/sglang/test_sglang_ranks.py": "each release has its own cases",
     "tests/engines/sglang/test_sglang_raw_floats.py": "older releases need a GPU for one pool",
-    "tests/unit/kvlane/transport/shm/test_shm_stopped.py": "plain Python has no atomic instructions",
+    "tests/unit/kvlane/transport/shm/test_shm_stopped.py": "plain Python has no atomics",
     "tests/engines/lmcache/test_lmcache_release.py": "older releases lack the method",
     "tests/engines/unpacked.py": "scripts/engines fails if these cases are skipped",
     "tests/unit/kvlane_tools/bench/test_bench_ceiling.py": "plain Python always holds the GIL",

@@ -1,4 +1,4 @@
-"""Completion queues of the pcie link, and the completing, failing and flushing of requests."""
+"""Completion queues of the shm transport, and the completing, failing and flushing of requests."""
 
 from __future__ import annotations
 

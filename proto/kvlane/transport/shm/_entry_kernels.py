@@ -1,4 +1,4 @@
-"""Entry points of the pcie device: its ``VerbCalls``, and the kernels that its methods call."""
+"""Entry points of the shm device: its ``VerbCalls``, and the kernels that its methods call."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The pcie device's scheduler, which serves active queue pairs round robin, one quantum each.
+"""The shm device's scheduler, which serves active queue pairs round robin, one quantum each.
 
 A peer rings no bell while the device is awake. So each turn reads the tails of a few rings, and
 those of all are read before a sleep.

@@ -1,4 +1,4 @@
-"""Receive queues of the pcie link, which copy messages from the ring into posted buffers."""
+"""Receive queues of the shm transport, which copy messages from the ring into posted buffers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Send queues of the pcie link, which execute and complete requests in order."""
+"""Send queues of the shm transport, which execute and complete requests in order."""
 
 from __future__ import annotations
 

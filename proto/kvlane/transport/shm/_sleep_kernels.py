@@ -1,4 +1,4 @@
-"""Sleeping and waking on the pcie link, without the GIL and without lost wake-ups.
+"""Sleeping and waking on the shm transport, without the GIL and without lost wake-ups.
 
 A sleeper sets a word on its board, checks for work again, then polls. A sender publishes its work,
 then reads that word. Both use a full fence, so at least one sees the other. The bell is a datagram

@@ -1,4 +1,4 @@
-"""The helper threads that act as a pcie device's DMA channels."""
+"""The helper threads that act as an shm device's DMA channels."""
 
 from __future__ import annotations
 

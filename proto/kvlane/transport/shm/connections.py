@@ -1,4 +1,4 @@
-"""Connecting and disconnecting pcie queue pairs. Each end sends the other a CONNECT message."""
+"""Connecting and disconnecting shm queue pairs. Each end sends the other a CONNECT message."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The Unix datagram sockets over which pcie devices exchange messages and file descriptors.
+"""The Unix datagram sockets over which shm devices exchange messages and file descriptors.
 
 Each device has a control socket and a bell, named after its GID. A sender is identified by its
 socket's name and by credentials from Linux. Unread messages are charged to the sending socket, so a

@@ -1,4 +1,4 @@
-"""Memory layouts of the pcie device: the shared board and channel, and the private records.
+"""Memory layouts of the shm device: the shared board and channel, and the private records.
 
 All fields are 64-bit integers. A word that a peer can write is read once and then validated.
 """

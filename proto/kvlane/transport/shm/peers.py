@@ -1,4 +1,4 @@
-"""A pcie device's peers: their processes, their memory, and the channels shared with them."""
+"""An shm device's peers: their processes, their memory, and the channels shared with them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A pcie device's shared allocations, and the board on which it publishes its keys."""
+"""An shm device's shared allocations, and the board on which it publishes its keys."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The two places of a pcie device's sockets. Each has its own rule for trusting a sender."""
+"""The two places of an shm device's sockets. Each has its own rule for trusting a sender."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The private tables of a pcie device's kernels."""
+"""The private tables of an shm device's kernels."""
 
 from __future__ import annotations
 

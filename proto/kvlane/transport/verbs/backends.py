@@ -17,6 +17,7 @@ BACKENDS: dict[str, str] = {
     "emulator": "emulator.backend",
     "ibverbs": "kvlane.transport.hardware.ibverbs_backend",
     "pyverbs": "kvlane.transport.hardware.backend",
+    "shm": "kvlane.transport.shm.backend",
     "tcp": "kvlane.transport.tcp.backend",
 }
 """The module that implements each backend."""

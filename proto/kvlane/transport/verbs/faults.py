@@ -1,4 +1,4 @@
-"""The table of an emulated device's compiled verbs, and the error codes that they report."""
+"""The table of a software device's compiled verbs, and the error codes that they report."""
 
 from __future__ import annotations
 

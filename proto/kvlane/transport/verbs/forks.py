@@ -1,4 +1,4 @@
-"""The fork handlers that hold every emulated device's lock during a fork."""
+"""The fork handlers that hold every software device's lock during a fork."""
 
 from __future__ import annotations
 

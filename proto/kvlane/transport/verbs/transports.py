@@ -34,7 +34,6 @@ class Transport(NamedTuple):
     """The device of a transport, for an end whose settings describe another one."""
 
     backend: str
-    fixed_options: Mapping[str, object]
     inherited_options: tuple[str, ...]
     """The options that it takes over from the device of the settings."""
     protection: Protection
@@ -46,11 +45,11 @@ class Transport(NamedTuple):
 
 
 TRANSPORT_TABLE: Mapping[str, Transport] = {
-    SHM: Transport("emulator", {"link": "pcie"}, (), "local", SHM_GID_PREFIX),
-    RDMA: Transport("ibverbs", {}, ("traffic_class",), "none"),
+    SHM: Transport("shm", (), "local", SHM_GID_PREFIX),
+    RDMA: Transport("ibverbs", ("traffic_class",), "none"),
     # TCP inherits no traffic class, which keeps it out of the switches' lossless queue.
-    TCP: Transport("tcp", {}, (), "tls", TCP_GID_PREFIX),
-    UDP: Transport("emulator", {}, ("traffic_class",), "psp"),
+    TCP: Transport("tcp", (), "tls", TCP_GID_PREFIX),
+    UDP: Transport("emulator", ("traffic_class",), "psp"),
 }
 """In the order of preference. ``udp`` is the emulated NIC's RoCEv2, also on the raw link."""
 TRANSPORTS = tuple(TRANSPORT_TABLE)
@@ -77,8 +76,8 @@ def require_known(names: Iterable[str]) -> None:
 
 def transport_of(verbs: str, options: Mapping[str, object]) -> str:
     """Return the transport of a backend's device."""
-    if verbs == TCP:
-        return TCP
+    if verbs in (SHM, TCP):
+        return verbs
     if options.get("link") == "pcie":
         return SHM
     return RDMA if verbs in ("ibverbs", "pyverbs") else UDP
@@ -91,7 +90,7 @@ def device_for(
     if name == transport_of(verbs, options):
         return verbs, dict(options)
     row = TRANSPORT_TABLE[name]
-    return row.backend, {**row.fixed_options, **row.inherited_from(options)}
+    return row.backend, row.inherited_from(options)
 
 
 def named_transports(verbs: str, options: Mapping[str, object]) -> set[str]:
