@@ -30,13 +30,13 @@ PYTEST := $(BIN)/pytest -n $$(($$(nproc) + 1)) --dist=worksteal
 # hour and reach the same kernels.
 INTERPRETED ?= tests/unit tests/property tests/fuzz tests/integration/driver/test_driver_end_to_end.py
 INTERPRETED_QUICK := tests/integration/driver/test_kv_commands.py tests/unit/kvlane/kernels/native/test_rawmem.py \
-	tests/unit/dpu_agent/cluster/directory/test_entry_table.py tests/property/test_store_model.py \
+	tests/unit/dpu_agent/cluster/protocol/directory/test_entry_table.py tests/property/test_store_model.py \
 	tests/property/test_policy_models.py tests/property/test_roce_lossy.py \
 	tests/property/test_hierarchy_model.py
 
 CHECKED ?= -m 'checked or not (slow or long)' tests/integration/agent/test_agent_model.py \
 	$(addprefix tests/integration/,cluster driver nvmeof offload storage transports) tests/fuzz \
-	$(addprefix tests/unit/dpu_agent/,cache data features/nvmeof offload segments tiers) \
+	$(addprefix tests/unit/dpu_agent/,cache data nvmeof offload segments tiers) \
 	$(addprefix tests/unit/,emulator/roce host_driver/command_queue kvlane/transport)
 
 .PHONY: help setup demo demo-cluster cluster-soak copies-soak test test-quick test-slow test-checked test-long test-nojit test-nojit-quick warm-check install-check entries wheel arm64 conda litmus deploy-check deploy-quick faults lost-agent upgrade-soak systemd store-soak model-soak offload-soak conformance conformance-soak c-programs c-programs-soak engines pyverbs interop interop-upstream roce-soak fuzz-soak crash-soak lint format proto bench bench-peers clean

@@ -22,7 +22,7 @@ from dpu_agent.cache._room_kernels import StoreArrays, drop_pin
 from dpu_agent.cache._slot_kernels import SlotState
 from dpu_agent.cache._use_kernels import renew_copies
 from dpu_agent.cache.stamps import StampRow, StampsRecord
-from dpu_agent.cluster.stamps import ABSENT
+from dpu_agent.cluster.protocol.stamps import ABSENT
 from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.kernels.native.rawmem import accessor, bytes_at, stack_words
 from kvlane.kernels.native.records import Address

@@ -1,1 +1,1 @@
-"""The protocol of a cluster, without input or output. Agents and the simulator both run it."""
+"""An agent as a node of a cluster: the sans-IO ``protocol``, and its sockets, etcd and blocks."""

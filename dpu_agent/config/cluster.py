@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 
-from dpu_agent.cluster.limits import MAX_NAME_BYTES
-from dpu_agent.cluster.membership.timing import TIMINGS
-from dpu_agent.cluster.settings import SharedSettings
+from dpu_agent.cluster.protocol.limits import MAX_NAME_BYTES
+from dpu_agent.cluster.protocol.membership.timing import TIMINGS
+from dpu_agent.cluster.protocol.settings import SharedSettings
 from kvlane.base.settings.config import parse_endpoint, setting
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_PEER_SESSIONS

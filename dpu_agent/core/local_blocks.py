@@ -1,4 +1,4 @@
-"""The one way in which features reach the agent's own blocks, beside the data path."""
+"""The reads, writes and deletions of the agent's own blocks that several features share."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import ANYBODY, SlotArray
 from dpu_agent.cache.stamps import UNDATED, Stamps
 from dpu_agent.cache.store import BlockStore, Statuses
-from dpu_agent.cluster.stamps import ABSENT, VERSION, Versions
+from dpu_agent.cluster.protocol.stamps import ABSENT, VERSION, Versions
 from dpu_agent.core.block_ages import BlockAges
 from dpu_agent.core.block_entries import Bytes, TierReader
 from dpu_agent.core.open_tiers import OpenedTiers

@@ -13,7 +13,7 @@ from contextlib import ExitStack
 
 import numpy as np
 
-from dpu_agent.cluster.limits import WANTS
+from dpu_agent.cluster.protocol.limits import WANTS
 from dpu_agent.data.cipher.offloaded import OFFLOAD_REQUESTS
 from dpu_agent.data.remote.wants import WANT_BYTES
 from dpu_agent.data.sparse_memory import SparseMemory

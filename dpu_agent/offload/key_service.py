@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from dpu_agent.base.durable_files import write_durably
-from dpu_agent.cluster.membership.key_ring import SECRET_BYTES, key_line, parse_keys
+from dpu_agent.cluster.protocol.membership.key_ring import SECRET_BYTES, key_line, parse_keys
 from dpu_agent.offload.config import OffloadConfig
 from kvlane.base.text.saved_files import UnreadableFileError, read_text
 from kvlane.errors import ConfigError

@@ -11,17 +11,17 @@ from dpu_agent.telemetry.metrics.catalogue import sections_with
 FEATURES: list[type[Feature]] = [
     resolve_name(name)
     for name in (
-        "dpu_agent.features.conversations.feature:Conversations",
-        "dpu_agent.features.scrub.feature:Scrubbing",
-        "dpu_agent.features.traffic.feature:Traffic",
-        "dpu_agent.features.clearing.feature:Clearing",
-        "dpu_agent.features.values.feature:NvmeValues",
-        "dpu_agent.features.isolation.feature:Isolation",
-        "dpu_agent.features.expiry.feature:Expiry",
-        "dpu_agent.features.backup.feature:Backups",
-        "dpu_agent.features.recoding.feature:Recoding",
-        "dpu_agent.features.cluster.feature:Cluster",
-        "dpu_agent.features.nvmeof.feature:Nvmeof",
+        "dpu_agent.conversations.feature:Conversations",
+        "dpu_agent.upkeep.scrub.feature:Scrubbing",
+        "dpu_agent.upkeep.traffic.feature:Traffic",
+        "dpu_agent.upkeep.clearing.feature:Clearing",
+        "dpu_agent.nvmeof.values.feature:NvmeValues",
+        "dpu_agent.upkeep.isolation.feature:Isolation",
+        "dpu_agent.upkeep.expiry.feature:Expiry",
+        "dpu_agent.backup.feature:Backups",
+        "dpu_agent.upkeep.recoding.feature:Recoding",
+        "dpu_agent.cluster.feature:Cluster",
+        "dpu_agent.nvmeof.feature:Nvmeof",
     )
 ]
 """In the order of the start. NVMe hosts come last, because a member may withhold its blocks."""

@@ -6,7 +6,7 @@ import os
 import secrets
 from pathlib import Path
 
-from dpu_agent.cluster.membership.key_ring import SECRET_BYTES, key_line, parse_keys
+from dpu_agent.cluster.protocol.membership.key_ring import SECRET_BYTES, key_line, parse_keys
 from kvlane.base.text.saved_files import UnreadableFileError, cause_of, read_text
 from kvlane.errors import ConfigError
 

@@ -23,7 +23,7 @@ from kvlane_tools.command_line.confirmation import confirm, yes_option
 from kvlane_tools.report.words import counted
 
 if TYPE_CHECKING:
-    from dpu_agent.features.backup.repository import Repository
+    from dpu_agent.backup.repository import Repository
 
 _COLUMNS = ("id", "host", "blocks", "conversations", "bytes", "sent_bytes")
 _SUMMARY = (*_COLUMNS[1:], "persistent_blocks", "unreadable_blocks")
@@ -43,8 +43,8 @@ def _client_of(agent: NamedAgent) -> AdminClient:
 
 
 def _repository(path: Path) -> Repository:
-    from dpu_agent.features.backup.repository import Repository
-    from dpu_agent.features.backup.targets import open_target
+    from dpu_agent.backup.repository import Repository
+    from dpu_agent.backup.targets import open_target
 
     config = AgentFile(path).load().backup
     return Repository(open_target(config.target or config.restore_from, config))
@@ -65,8 +65,8 @@ def init(url: str, path: Path | None, hosts: Sequence[str]) -> None:
 
     The target is FOLDER, or else backup.restore_from of --config. Mount it first.
     """
-    from dpu_agent.features.backup.repository import Repository
-    from dpu_agent.features.backup.targets import HOST, open_target
+    from dpu_agent.backup.repository import Repository
+    from dpu_agent.backup.targets import HOST, open_target
 
     config = AgentFile.of(path).load().backup
     if not (url := url or config.restore_from or config.target):
@@ -139,7 +139,7 @@ def verify(agent: NamedAgent, **arguments: Any) -> None:
     if agent.path is None or agent.target is not None:
         tasks.run_task("verify", _client_of(agent).verify_backup, **arguments)
         return
-    from dpu_agent.features.backup import upkeep
+    from dpu_agent.backup import upkeep
 
     if arguments["bytes_per_s"]:
         raise click.UsageError("--rate needs an agent; leave out --config")

@@ -12,7 +12,7 @@ from typing import Any
 import click
 from rich.table import Table
 
-from dpu_agent.cluster.membership.roster import DEAD, STATE_NAMES
+from dpu_agent.cluster.protocol.membership.roster import DEAD, STATE_NAMES
 from dpu_agent.security.cluster_key_file import add_key
 from host_driver.cluster import ClusterClient
 from host_driver.control import ControlClient

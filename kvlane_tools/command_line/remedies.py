@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 import click
 
-from dpu_agent.cluster.membership.forgetting import forget_command
+from dpu_agent.cluster.protocol.membership.forgetting import forget_command
 
 
 def echo_remedies(away_members: Iterable[str], target: str, tls_directory: str) -> None:

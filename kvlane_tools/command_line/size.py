@@ -9,7 +9,7 @@ from typing import NamedTuple
 import click
 
 from dpu_agent.base.report.units import bytes_text
-from dpu_agent.cluster.settings import SharedSettings
+from dpu_agent.cluster.protocol.settings import SharedSettings
 from dpu_agent.core.block_memory import block_index_bytes, member_block_bytes
 from dpu_agent.segments.layout import padded
 from kvlane.base.text.byte_sizes import parse_bytes

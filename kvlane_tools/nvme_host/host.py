@@ -10,10 +10,10 @@ from contextlib import ExitStack, closing
 import numpy as np
 
 from dpu_agent.config.nvmeof import DEFAULT_NQN, DISCOVERY_NQN, TCP, parse_port
-from dpu_agent.features.nvmeof import authentication as chap
-from dpu_agent.features.nvmeof import wire
-from dpu_agent.features.nvmeof.limits import MAX_NVME_KEY_BYTES, MAX_VALUE_BYTES
-from dpu_agent.features.nvmeof.wire import (
+from dpu_agent.nvmeof import authentication as chap
+from dpu_agent.nvmeof import wire
+from dpu_agent.nvmeof.limits import MAX_NVME_KEY_BYTES, MAX_VALUE_BYTES
+from dpu_agent.nvmeof.wire import (
     Fabrics,
     Kv,
     NvmeCommand,

@@ -12,10 +12,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.config.nvmeof import PortAddress
-from dpu_agent.features.nvmeof import wire
-from dpu_agent.features.nvmeof.limits import IN_CAPSULE_BYTES
-from dpu_agent.features.nvmeof.tcp import digest_of
-from dpu_agent.features.nvmeof.wire import (
+from dpu_agent.nvmeof import wire
+from dpu_agent.nvmeof.limits import IN_CAPSULE_BYTES
+from dpu_agent.nvmeof.tcp import digest_of
+from dpu_agent.nvmeof.wire import (
     COMMAND,
     COMPLETION,
     DATA_FIELDS,

@@ -20,9 +20,9 @@ from kvlane_tools.testing.launcher import MESSAGE_BYTES
 _COMMAND = "kvlane_tools.command_line.emulate"
 _IMPORTED_BY_A_START = (
     "emulator.backend",
-    "dpu_agent.features.cluster.member",
-    "dpu_agent.features.cluster.fetching.rdma_path",
-    "dpu_agent.features.cluster.service",
+    "dpu_agent.cluster.member",
+    "dpu_agent.cluster.fetching.rdma_path",
+    "dpu_agent.cluster.service",
     "numpy.ma",
 )
 _FILES_OF_AN_ORDER = 4

@@ -9,7 +9,7 @@ from enum import IntEnum, IntFlag
 from itertools import pairwise
 from typing import Any
 
-from dpu_agent.features.nvmeof.wire import Status
+from dpu_agent.nvmeof.wire import Status
 from host_driver import FallbackConfig
 from host_driver.integrations.lmcache.settings import AdapterSettings
 from host_driver.integrations.vllm.protocol.settings import ConnectorSettings

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import yaml
 
+from dpu_agent.conversations.ledger import LEAST_DEFAULT_CATALOGUE_BYTES
 from dpu_agent.core import agent_memory
 from dpu_agent.core.block_memory import (
     SLOT_BYTES,
@@ -13,7 +14,6 @@ from dpu_agent.core.block_memory import (
 )
 from dpu_agent.data.cipher.offloaded import SPARE_WORKSPACES
 from dpu_agent.data.state import SEND_QUEUE_DEPTH
-from dpu_agent.features.conversations.ledger import LEAST_DEFAULT_CATALOGUE_BYTES
 from dpu_agent.offload import workspace_pool
 from kvlane.limits import (
     CREDIT_SLACK,

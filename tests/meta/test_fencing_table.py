@@ -4,7 +4,13 @@ import re
 
 import pytest
 
-from dpu_agent.cluster.deletions.fencing import REASONS, TRANSITIONS, Event, Reason, Standing
+from dpu_agent.cluster.protocol.deletions.fencing import (
+    REASONS,
+    TRANSITIONS,
+    Event,
+    Reason,
+    Standing,
+)
 from tests.support.repository import ROOT
 
 _MANUAL = (ROOT / "docs/recovery.md").read_text()

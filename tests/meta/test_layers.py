@@ -1,4 +1,4 @@
-"""import-linter keeps the floors apart and the cores sans-IO, and it would notice a breach."""
+"""import-linter keeps the layers apart and the cores sans-IO, and it would notice a breach."""
 
 from __future__ import annotations
 
@@ -32,6 +32,8 @@ def test_every_contract_is_kept() -> None:
         ("dpu_agent/breach.py", "import emulator.wire.frames", "dpu_agent.breach"),
         ("emulator/breach.py", "import host_driver", "emulator.breach"),
         ("dpu_agent/tiers/breach.py", "import dpu_agent.core.agent", "dpu_agent.tiers.breach"),
+        ("dpu_agent/cache/breach.py", "import dpu_agent.cluster.member", "dpu_agent.cache.breach"),
+        ("dpu_agent/cluster/protocol/placement/breach.py", "import dpu_agent.cache", "breach"),
         ("proto/kvlane/breach.py", "import host_driver", "kvlane.breach"),
         ("host_driver/breach.py", "import kvlane.transport.hardware.device", "host_driver.breach"),
         ("emulator/breach.py", "import pyverbs.cq", "emulator.breach"),

@@ -9,10 +9,9 @@ from tests.support.repository import ROOT, package_files
 
 REPLICATION = (
     "dpu_agent/cluster/",
-    "dpu_agent/features/cluster/",
-    "dpu_agent/features/values/",
-    "dpu_agent/features/conversations/",
-    "dpu_agent/features/backup/",
+    "dpu_agent/nvmeof/values/",
+    "dpu_agent/conversations/",
+    "dpu_agent/backup/",
 )
 _CUT = re.compile(r"""\.(r?partition|r?split|replace)\(\s*["'](; ?|, so )["']""")
 _OWN_RECORDS = {"self._probe", "self.summary"}
@@ -61,7 +60,7 @@ def test_no_part_sets_the_attributes_of_another():
     found = {name: foreign_assignments(source) for name, source in sources(*REPLICATION).items()}
     # The node completes the message that describes it.
     assert {n: each for n, each in found.items() if each} == {
-        "dpu_agent/cluster/node.py": ["me.withholds"]
+        "dpu_agent/cluster/protocol/node.py": ["me.withholds"]
     }
 
 

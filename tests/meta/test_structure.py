@@ -1,4 +1,4 @@
-"""Imports form no circle, and ``kvlane`` has only shared modules."""
+"""Imports form no circle, ``kvlane`` has only shared modules, and the store hides its kernels."""
 
 from __future__ import annotations
 
@@ -17,6 +17,10 @@ UNSHARED = (
     *("kvlane.events.reader", "kvlane.events.directory", "kvlane.trace"),  # users import them
     *("kvlane.cluster", "kvlane.opi"),  # these paths are names on the wire
     "kvlane.kernels.jit",  # the compiler has programs of its own
+)
+ABOVE_THE_DATA_PATH = (
+    *("dpu_agent.backup", "dpu_agent.cluster", "dpu_agent.conversations", "dpu_agent.nvmeof"),
+    *("dpu_agent.upkeep", "dpu_agent.core", "dpu_agent.control", "dpu_agent.telemetry"),
 )
 PYVERBS_ANNOTATIONS = {
     "emulator.pyverbs.addr": "emulator.pyverbs.pd",  # an AH takes a PD
@@ -111,3 +115,24 @@ def test_control_unshared() -> None:
     users = {"dpu_agent": "import kvlane.a, kvlane.c", "emulator": "import kvlane.a"}
     shared = {"kvlane.a": "import kvlane.b", "kvlane.b": "", "kvlane.c": ""}
     assert unshared(users | shared | {"kvlane_tools": "import kvlane.c"}) == {"kvlane.c"}
+
+
+def users_of_store_kernels(sources: Mapping[str, str]) -> set[str]:
+    """The upper modules that import a kernel of the store. Kernels may: they call only kernels."""
+    return {
+        module
+        for module, needs in imports(sources).items()
+        if module.startswith(ABOVE_THE_DATA_PATH) and not module.endswith("_kernels")
+        if any(each.startswith("dpu_agent.cache.") and each.endswith("_kernels") for each in needs)
+    }
+
+
+@pytest.mark.slow
+def test_the_upper_layers_call_no_kernel_of_the_store() -> None:
+    assert users_of_store_kernels(our_sources()) == set()
+
+
+def test_control_store_kernels() -> None:
+    names = "dpu_agent.core.agent", "dpu_agent.core._own_kernels", "dpu_agent.data.server"
+    sources = dict.fromkeys(names, "import dpu_agent.cache._a_kernels")
+    assert users_of_store_kernels(sources | {"dpu_agent.cache._a_kernels": ""}) == {names[0]}

@@ -12,7 +12,7 @@ TYPED = (
     *("dpu_agent", "host_driver.command_queue", "kvlane.transport"),
     *("emulator.roce", "kvlane.transport.shm", "emulator.nic", "emulator.link", "emulator.ibverbs"),
 )
-UNTYPED = ("dpu_agent.cache.policy", "dpu_agent.features.traffic")
+UNTYPED = ("dpu_agent.cache.policy", "dpu_agent.upkeep.traffic")
 """Their kernels work on memory of their own, which no block passes."""
 UNTYPED_RECORDS = {"int_record", "record_type", "record_accessor"}
 

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from dpu_agent.cluster.settings import SharedSettings
+from dpu_agent.cluster.protocol.settings import SharedSettings
 from tests.support.cluster.operated_cluster import Operated
 from tests.world.agents.agent import Site
 from tests.world.agents.hosts import Hosts

@@ -5,10 +5,10 @@ from random import Random
 
 import pytest
 
-from dpu_agent.cluster.limits import SECOND
-from dpu_agent.features.conversations import keeper, ledger
-from dpu_agent.features.conversations.ages import ERASED_NAME, MaxAges
-from dpu_agent.features.conversations.collection import Collection
+from dpu_agent.cluster.protocol.limits import SECOND
+from dpu_agent.conversations import keeper, ledger
+from dpu_agent.conversations.ages import ERASED_NAME, MaxAges
+from dpu_agent.conversations.collection import Collection
 from dpu_agent.tenants.config import TenantConfig
 from kvlane.control.v1.conversations_pb2 import ReadConversationRequest
 from kvlane.errors import StaleVersionError

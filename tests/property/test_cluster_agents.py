@@ -13,26 +13,26 @@ from typing import NamedTuple
 import numpy as np
 import pytest
 
-from dpu_agent.cluster.deletions.journal import DeletionJournal
-from dpu_agent.cluster.limits import NEVER
+from dpu_agent.backup import checkpoint, known_blocks, repository, saved_conversations
+from dpu_agent.cluster.conversations.agreement import Agreement
+from dpu_agent.cluster.conversations.copies import ConversationCopies
+from dpu_agent.cluster.conversations.members import ConversationMembers
+from dpu_agent.cluster.protocol.deletions.journal import DeletionJournal
+from dpu_agent.cluster.protocol.limits import NEVER
+from dpu_agent.cluster.replication.copies import Copies
+from dpu_agent.cluster.replication.handover import Handover
+from dpu_agent.cluster.replication.intake import Intake
+from dpu_agent.cluster.replication.replicas import MemberReplicas
+from dpu_agent.cluster.transport.edge import Edge
+from dpu_agent.conversations import parcels
+from dpu_agent.conversations.keeper import Keeper
+from dpu_agent.conversations.writes import Writes
 from dpu_agent.core import block_entries
 from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.data.tiering._tier_kernels import UNWRITTEN
-from dpu_agent.features.backup import checkpoint, known_blocks, repository, saved_conversations
-from dpu_agent.features.cluster.conversations.agreement import Agreement
-from dpu_agent.features.cluster.conversations.copies import ConversationCopies
-from dpu_agent.features.cluster.conversations.members import ConversationMembers
-from dpu_agent.features.cluster.replication.copies import Copies
-from dpu_agent.features.cluster.replication.handover import Handover
-from dpu_agent.features.cluster.replication.intake import Intake
-from dpu_agent.features.cluster.replication.replicas import MemberReplicas
-from dpu_agent.features.cluster.transport.edge import Edge
-from dpu_agent.features.conversations import parcels
-from dpu_agent.features.conversations.keeper import Keeper
-from dpu_agent.features.conversations.writes import Writes
-from dpu_agent.features.values.claims import Claims
-from dpu_agent.features.values.cluster_values import ClusterValues
-from dpu_agent.features.values.feature import NvmeValues
+from dpu_agent.nvmeof.values.claims import Claims
+from dpu_agent.nvmeof.values.cluster_values import ClusterValues
+from dpu_agent.nvmeof.values.feature import NvmeValues
 from kvlane.capsule import KeyStatus
 from kvlane.errors import ConversationUnavailableError
 from kvlane.kernels.jit import JIT_ENABLED

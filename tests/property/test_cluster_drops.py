@@ -2,9 +2,9 @@
 
 import pytest
 
-from dpu_agent.cluster.node import Node
-from dpu_agent.features.cluster.conversations.heads import Head
-from dpu_agent.features.conversations.members import Members
+from dpu_agent.cluster.conversations.heads import Head
+from dpu_agent.cluster.protocol.node import Node
+from dpu_agent.conversations.members import Members
 from kvlane.control.conversations import ID_BYTES
 from kvlane.control.v1.conversations_pb2 import ChangeConversationRequest
 from kvlane.errors import ConversationUnavailableError

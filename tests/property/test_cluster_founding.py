@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from dpu_agent.features.conversations.keeper import Keeper
+from dpu_agent.conversations.keeper import Keeper
 from kvlane.capsule import KeyStatus
 from kvlane.errors import ConversationUnavailableError
 from tests.support.cluster.operated_cluster import ADDRESSES, KEY, NAME, stop

@@ -4,11 +4,11 @@ from contextlib import suppress
 
 import pytest
 
-from dpu_agent.cluster.limits import SECOND
-from dpu_agent.features.cluster.conversations import members
-from dpu_agent.features.cluster.conversations.freshness import Freshness
-from dpu_agent.features.cluster.conversations.members import ConversationMembers
-from dpu_agent.features.conversations.catalogue import COPIES, OWN
+from dpu_agent.cluster.conversations import members
+from dpu_agent.cluster.conversations.freshness import Freshness
+from dpu_agent.cluster.conversations.members import ConversationMembers
+from dpu_agent.cluster.protocol.limits import SECOND
+from dpu_agent.conversations.catalogue import COPIES, OWN
 from kvlane.cluster.v1.conversation_calls_pb2 import ConversationAnswer
 from kvlane.errors import ConversationUnavailableError
 from tests.support.cluster.operated_cluster import (

@@ -6,9 +6,9 @@ from unittest.mock import patch
 
 import pytest
 
-from dpu_agent.cluster.limits import MS
+from dpu_agent.cluster.protocol.limits import MS
+from dpu_agent.conversations.catalogue import OWN
 from dpu_agent.core.local_blocks import LocalBlocks
-from dpu_agent.features.conversations.catalogue import OWN
 from kvlane.capsule import KeyStatus
 from kvlane.errors import KvlaneError
 from tests.support.cluster.operated_cluster import (

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from dpu_agent.features.conversations import parcels
+from dpu_agent.conversations import parcels
 from kvlane.control.v1.conversations_pb2 import ConversationHold, ConversationRecord
 from kvlane.errors import ConversationUnavailableError
 from kvlane.limits import MAX_LEASES

@@ -5,12 +5,12 @@ from importlib import import_module
 
 import pytest
 
-from dpu_agent.cluster.limits import SECOND
+from dpu_agent.cluster.protocol.limits import SECOND
 from tests.support.cluster.operated_cluster import ADDRESSES
 from tests.support.repository import module_name, package_files
 from tests.world.agents.story import run_seed
 
-PACKAGES = "kvlane.cluster.", "dpu_agent.features.cluster.", "dpu_agent.features.values."
+PACKAGES = "kvlane.cluster.", "dpu_agent.cluster.", "dpu_agent.nvmeof.values."
 
 
 def checking_classes():

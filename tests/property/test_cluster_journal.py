@@ -10,13 +10,13 @@ import pytest
 
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.shape import StoreShape
-from dpu_agent.cluster.deletions import deletion_log
-from dpu_agent.cluster.deletions.journal import Standing
-from dpu_agent.cluster.limits import SECOND
+from dpu_agent.cluster.journal.journal_file import JournalFile
+from dpu_agent.cluster.protocol.deletions import deletion_log
+from dpu_agent.cluster.protocol.deletions.journal import Standing
+from dpu_agent.cluster.protocol.limits import SECOND
 from dpu_agent.core.open_tiers import OpenedTiers, open_store
 from dpu_agent.data.arena import plain_arena
 from dpu_agent.data.blocks import Blocks
-from dpu_agent.features.cluster.journal.journal_file import JournalFile
 from kvlane.capsule import KeyStatus
 from tests.support.cluster.operated_cluster import ADDRESSES, forget
 from tests.world.agents.agent import SimulatedAgent

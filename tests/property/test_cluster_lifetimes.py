@@ -9,9 +9,9 @@ from random import Random
 
 import pytest
 
-from dpu_agent.cluster.limits import SECOND
-from dpu_agent.cluster.membership import roster
-from dpu_agent.features.conversations.catalogue import OWN
+from dpu_agent.cluster.protocol.limits import SECOND
+from dpu_agent.cluster.protocol.membership import roster
+from dpu_agent.conversations.catalogue import OWN
 from kvlane.capsule import KeyStatus
 from kvlane.errors import ConversationUnavailableError
 from tests.support.cluster.operated_cluster import ADDRESSES, CHAT, ETCD, records

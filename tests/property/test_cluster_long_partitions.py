@@ -4,11 +4,11 @@ from unittest.mock import patch
 
 import pytest
 
-from dpu_agent.cluster.deletions import deletion_log, inquiries
-from dpu_agent.cluster.limits import SECOND
-from dpu_agent.cluster.membership import roster
-from dpu_agent.features.cluster.journal.deletions import Deletions
-from dpu_agent.features.cluster.journal.journal_file import JournalFile
+from dpu_agent.cluster.journal.deletions import Deletions
+from dpu_agent.cluster.journal.journal_file import JournalFile
+from dpu_agent.cluster.protocol.deletions import deletion_log, inquiries
+from dpu_agent.cluster.protocol.limits import SECOND
+from dpu_agent.cluster.protocol.membership import roster
 from kvlane.capsule import KeyStatus
 from kvlane.errors import KvlaneError
 from tests.support.cluster.operated_cluster import (

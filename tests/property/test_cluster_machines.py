@@ -2,7 +2,7 @@
 
 import pytest
 
-from dpu_agent.cluster.placement.copies import CopyPlan
+from dpu_agent.cluster.protocol.placement.copies import CopyPlan
 from kvlane.capsule import KeyStatus
 from tests.support.cluster.operated_cluster import ADDRESSES, CHAT, records, stop, store_value
 from tests.world.agents.chats import PROMPT

@@ -4,10 +4,10 @@ from itertools import count
 
 import pytest
 
-from dpu_agent.features.backup.restored_conversations import BackupContents, RestoredConversations
-from dpu_agent.features.conversations import parcels
-from dpu_agent.features.conversations.catalogue import OWN
-from dpu_agent.features.conversations.ledger import new_record
+from dpu_agent.backup.restored_conversations import BackupContents, RestoredConversations
+from dpu_agent.conversations import parcels
+from dpu_agent.conversations.catalogue import OWN
+from dpu_agent.conversations.ledger import new_record
 from kvlane.control.v1.conversations_pb2 import ConversationHold
 from kvlane.errors import StaleVersionError
 from tests.support.cluster.operated_cluster import (

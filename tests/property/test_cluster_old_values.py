@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from dpu_agent.backup import checkpoint
+from dpu_agent.backup.known_blocks import Origin
 from dpu_agent.base.key_set import KeySet
 from dpu_agent.core.block_entries import TierReader
-from dpu_agent.features.backup import checkpoint
-from dpu_agent.features.backup.known_blocks import Origin
 from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.errors import KvlaneError

@@ -5,14 +5,14 @@ from unittest.mock import patch
 
 import pytest
 
-from dpu_agent.cluster.directory.search import Search
-from dpu_agent.cluster.limits import MS, SECOND
-from dpu_agent.cluster.membership.timing import TIMINGS
-from dpu_agent.cluster.placement.copies import RepairSchedule
-from dpu_agent.cluster.placement.homes import rows_of
-from dpu_agent.features.cluster.fetching.checkup import Checkup
-from dpu_agent.features.cluster.fetching.transport_choice import TransportChoice
-from dpu_agent.features.cluster.replication import copies
+from dpu_agent.cluster.fetching.checkup import Checkup
+from dpu_agent.cluster.fetching.transport_choice import TransportChoice
+from dpu_agent.cluster.protocol.directory.search import Search
+from dpu_agent.cluster.protocol.limits import MS, SECOND
+from dpu_agent.cluster.protocol.membership.timing import TIMINGS
+from dpu_agent.cluster.protocol.placement.copies import RepairSchedule
+from dpu_agent.cluster.protocol.placement.homes import rows_of
+from dpu_agent.cluster.replication import copies
 from dpu_agent.offload.key_directory import KeyDirectory
 from kvlane.capsule import KeyStatus
 from kvlane.errors import ConversationUnavailableError

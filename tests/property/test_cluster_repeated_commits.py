@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from dpu_agent.cluster.limits import NEVER
-from dpu_agent.features.conversations.writes import Writes
+from dpu_agent.cluster.protocol.limits import NEVER
+from dpu_agent.conversations.writes import Writes
 from kvlane.control.conversations import blocks_message
 from kvlane.control.v1.conversations_pb2 import WriteConversationRequest
 from kvlane.errors import ConversationUnavailableError

@@ -6,8 +6,8 @@ from random import Random
 import pytest
 from click.testing import CliRunner
 
-from dpu_agent.cluster.limits import RESTART_GRACE_NS, SECOND
-from dpu_agent.cluster.placement.copies import CopyPlan
+from dpu_agent.cluster.protocol.limits import RESTART_GRACE_NS, SECOND
+from dpu_agent.cluster.protocol.placement.copies import CopyPlan
 from kvlane.capsule import KeyStatus
 from tests.support.cluster.operated_cluster import ADDRESSES, KEY, part
 from tests.world.__main__ import main
@@ -80,7 +80,7 @@ PLANTED = {
 @pytest.mark.parametrize("name", PLANTED)
 def test_a_planted_fault_is_found_and_its_command_replays_it(name, monkeypatch):
     fault, complaint, likely_seed = PLANTED[name]
-    monkeypatch.setattr(f"dpu_agent.cluster.{name}", fault)
+    monkeypatch.setattr(f"dpu_agent.cluster.protocol.{name}", fault)
     verdicts = map(run_seed, sorted(range(200), key=likely_seed.__ne__))
     told = str(next(each for each in verdicts if complaint in "".join(each.faults)))
     replayed = CliRunner().invoke(main, told.rpartition("tests.world ")[2])

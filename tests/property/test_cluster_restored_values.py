@@ -6,14 +6,14 @@ import zlib
 import numpy as np
 import pytest
 
-from dpu_agent.cluster.deletions.value_marks import ValueMarks
-from dpu_agent.cluster.directory.search import Search
-from dpu_agent.cluster.limits import SECOND
-from dpu_agent.cluster.stamps import RESTORED_SPAN_NS
-from dpu_agent.features.backup.repository import Repository
-from dpu_agent.features.values import ties
-from dpu_agent.features.values.member_survey import MemberSurvey
-from dpu_agent.features.values.restoring import ValueSurvey
+from dpu_agent.backup.repository import Repository
+from dpu_agent.cluster.protocol.deletions.value_marks import ValueMarks
+from dpu_agent.cluster.protocol.directory.search import Search
+from dpu_agent.cluster.protocol.limits import SECOND
+from dpu_agent.cluster.protocol.stamps import RESTORED_SPAN_NS
+from dpu_agent.nvmeof.values import ties
+from dpu_agent.nvmeof.values.member_survey import MemberSurvey
+from dpu_agent.nvmeof.values.restoring import ValueSurvey
 from kvlane.errors import CapacityError, KvlaneError
 from tests.support.cluster.operated_cluster import (
     ADDRESSES,
@@ -140,7 +140,7 @@ def test_members_agree_after_two_have_restored_different_values(deleted_key, mon
 def test_a_store_right_after_a_deletion_outranks_a_restored_value(deleted_key, monkeypatch):
     assert 3 * ties._OFFSETS_PER_PLACE < RESTORED_SPAN_NS
     monkeypatch.setattr(ties, "_OFFSETS_PER_PLACE", 15 * SECOND)
-    monkeypatch.setattr("dpu_agent.features.values.cluster_values.RESTORED_SPAN_NS", 46 * SECOND)
+    monkeypatch.setattr("dpu_agent.nvmeof.values.cluster_values.RESTORED_SPAN_NS", 46 * SECOND)
     first, second, _ = deleted_key.machines
     part(deleted_key, first)
     store_value(second, b"later")
@@ -190,7 +190,7 @@ def test_a_store_that_is_forgotten_during_a_restore_keeps_its_rank(lost_holder, 
 @pytest.mark.parametrize("stores", [1])
 def test_a_restore_is_refused_if_marks_may_be_missing(lost_holder, monkeypatch):
     first = lost_holder.machines[0]
-    monkeypatch.setattr("dpu_agent.cluster.deletions.value_marks.MAX_VALUE_MARKS", 16)
+    monkeypatch.setattr("dpu_agent.cluster.protocol.deletions.value_marks.MAX_VALUE_MARKS", 16)
     with pytest.raises(CapacityError, match="too many NVMe namespaces"):
         restore(first, first)
 

@@ -5,11 +5,11 @@ from dataclasses import replace
 
 import pytest
 
+from dpu_agent.cluster.conversations import copies
+from dpu_agent.cluster.conversations.agreement import Agreement
 from dpu_agent.config import ConversationsConfig
-from dpu_agent.features.cluster.conversations import copies
-from dpu_agent.features.cluster.conversations.agreement import Agreement
-from dpu_agent.features.conversations import ancestry, parcels
-from dpu_agent.features.conversations.catalogue import OWN
+from dpu_agent.conversations import ancestry, parcels
+from dpu_agent.conversations.catalogue import OWN
 from kvlane.errors import ConversationUnavailableError
 from tests.support.cluster.operated_cluster import (
     ADDRESSES,

@@ -2,10 +2,10 @@
 
 import pytest
 
-from dpu_agent.cluster.deletions.journal import DeletionJournal
-from dpu_agent.cluster.membership.roster import Roster, rumor_of
-from dpu_agent.cluster.membership.timing import TIMINGS
-from dpu_agent.cluster.stamps import StampClock
+from dpu_agent.cluster.protocol.deletions.journal import DeletionJournal
+from dpu_agent.cluster.protocol.membership.roster import Roster, rumor_of
+from dpu_agent.cluster.protocol.membership.timing import TIMINGS
+from dpu_agent.cluster.protocol.stamps import StampClock
 from kvlane.cluster.v1.gossip_pb2 import Journal, Member
 from tests.support.cluster.operated_cluster import (
     ADDRESSES,

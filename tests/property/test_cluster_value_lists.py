@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from dpu_agent.features.values.keys import KeyMap
+from dpu_agent.nvmeof.values.keys import KeyMap
 from tests.support.cluster.operated_cluster import ADDRESSES, store_value
 from tests.world.agents.nvme import NAMESPACE
 

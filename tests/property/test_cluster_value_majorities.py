@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from dpu_agent.cluster.limits import SECOND
+from dpu_agent.cluster.protocol.limits import SECOND
 from kvlane.errors import KvlaneError
 from tests.support.cluster.operated_cluster import (
     ADDRESSES,

@@ -7,10 +7,10 @@ from random import Random
 
 import pytest
 
-from dpu_agent.cluster.limits import SECOND
-from dpu_agent.cluster.placement.homes import rows_of
-from dpu_agent.features.cluster.replication.offers import OfferTerms
-from dpu_agent.features.values import ties as tied_values
+from dpu_agent.cluster.protocol.limits import SECOND
+from dpu_agent.cluster.protocol.placement.homes import rows_of
+from dpu_agent.cluster.replication.offers import OfferTerms
+from dpu_agent.nvmeof.values import ties as tied_values
 from kvlane.capsule import KeyStatus
 from kvlane.errors import KvlaneError
 from tests.support.cluster.operated_cluster import (

@@ -2,8 +2,8 @@
 
 import pytest
 
-from dpu_agent.cluster.membership import watches
-from dpu_agent.features.cluster.transport import watcher
+from dpu_agent.cluster.protocol.membership import watches
+from dpu_agent.cluster.transport import watcher
 from kvlane.capsule import KeyStatus
 from tests.support.cluster.operated_cluster import ADDRESSES
 

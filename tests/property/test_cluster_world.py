@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from dpu_agent.cluster.directory import search
+from dpu_agent.cluster.protocol.directory import search
 from kvlane.capsule import KeyStatus
 from kvlane.kernels.jit import JIT_ENABLED
 from tests.world import experiments
@@ -67,7 +67,7 @@ def believe_every_fetch(request: Any, answers: Any = search._answers) -> Any:
 def test_a_planted_bug_is_found_and_its_command_replays_it(
     part: str, bug: object, complaint: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(f"dpu_agent.cluster.{part}", bug)
+    monkeypatch.setattr(f"dpu_agent.cluster.protocol.{part}", bug)
     seeds = sorted(range(200), key=LIKELY_SEEDS.get(complaint, 0).__ne__)
     told = next(text for text in map(str, map(run_seed, seeds)) if complaint in text)
     replayed = CliRunner().invoke(main, told.rpartition("tests.world ")[2])

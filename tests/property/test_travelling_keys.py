@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from dpu_agent.features.cluster.replication.key_exchange import KeyExchange
+from dpu_agent.cluster.replication.key_exchange import KeyExchange
 from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.tenant_keys import TenantKeys
 from kvlane.capsule import KeyStatus

@@ -40,7 +40,7 @@ from tests.support.conversations import chats
 AGENTS, BLOCK_BYTES, CONVERSATIONS = 6, 4096, 24
 IGNORES_ETCD = """
 import sys
-from dpu_agent.features.cluster.conversations import heads
+from dpu_agent.cluster.conversations import heads
 async def get(*_): return heads.Head()
 async def replace(*_): return True
 heads.Heads.get, heads.Heads.replace = get, replace

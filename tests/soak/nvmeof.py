@@ -10,7 +10,7 @@ import time
 from contextlib import closing, suppress
 from random import Random
 
-from dpu_agent.features.nvmeof.wire import Admin, Kv
+from dpu_agent.nvmeof.wire import Admin, Kv
 from host_driver.emulated import EmulatedAgent, parse_emulated
 from kvlane_tools.nvme_host import NvmeHost
 from tests.support.nvmeof.nvme_fuzz import WITNESS, damaged_stream, fuzz_cores

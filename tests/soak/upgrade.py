@@ -26,7 +26,7 @@ import pytest
 from click.testing import CliRunner
 
 import host_driver
-from dpu_agent.cluster.membership.releases import UPGRADE_STEP
+from dpu_agent.cluster.protocol.membership.releases import UPGRADE_STEP
 from kvlane.errors import VersionMismatchError
 from kvlane_tools.cluster.local import LocalCluster
 from kvlane_tools.command_line.main import main

@@ -66,7 +66,7 @@ BANS = (
         # reaches a command that `kubectl exec` starts.
         # Backups hide the AWS variables from their S3 client.
         rf"{_EDGE}|^(proto/kvlane/kernels/jit/folder|kvlane_tools/pytest_plugin"
-        r"|dpu_agent/features/backup/buckets"
+        r"|dpu_agent/backup/buckets"
         # systemd and XDG name the default state folder in variables.
         r"|dpu_agent/core/generations"
         # Kernels link their libraries before any configuration is read.

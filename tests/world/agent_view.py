@@ -8,7 +8,7 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.cluster.node import Node
+from dpu_agent.cluster.protocol.node import Node
 from kvlane.capsule import KeyArray
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from hashlib import blake2b
 
-from dpu_agent.cluster.limits import MS
-from dpu_agent.cluster.membership.roster import ALIVE
-from dpu_agent.cluster.placement.homes import fingerprints_of
+from dpu_agent.cluster.protocol.limits import MS
+from dpu_agent.cluster.protocol.membership.roster import ALIVE
+from dpu_agent.cluster.protocol.placement.homes import fingerprints_of
 from kvlane.capsule import KeyStatus, Opcode
 from tests.world.machine import Machine, key_rows
 from tests.world.world import World

@@ -10,10 +10,10 @@ from functools import partial
 
 import numpy as np
 
-from dpu_agent.cluster.limits import FINGERPRINT_BITS, MS, SECOND
-from dpu_agent.cluster.membership.roster import DEAD, Rumor, rumor_of
-from dpu_agent.cluster.membership.timing import TIMINGS
-from dpu_agent.cluster.placement.homes import PartitionPlacement, fingerprints_of, rows_of
+from dpu_agent.cluster.protocol.limits import FINGERPRINT_BITS, MS, SECOND
+from dpu_agent.cluster.protocol.membership.roster import DEAD, Rumor, rumor_of
+from dpu_agent.cluster.protocol.membership.timing import TIMINGS
+from dpu_agent.cluster.protocol.placement.homes import PartitionPlacement, fingerprints_of, rows_of
 from kvlane.capsule import Opcode
 from kvlane.cluster.v1.gossip_pb2 import Member
 from kvlane.limits import KEY_BYTES

@@ -7,9 +7,9 @@ from hashlib import sha256
 from itertools import cycle
 from random import Random
 
-from dpu_agent.cluster.limits import MS, PROTOCOL_VERSION, SECOND
-from dpu_agent.cluster.node import WAYS
-from dpu_agent.cluster.settings import SharedSettings
+from dpu_agent.cluster.protocol.limits import MS, PROTOCOL_VERSION, SECOND
+from dpu_agent.cluster.protocol.node import WAYS
+from dpu_agent.cluster.protocol.settings import SharedSettings
 from kvlane.capsule import KeyStatus, Opcode
 from tests.world.checkers import Hosts, directory_faults, membership_faults
 from tests.world.machine import Machine

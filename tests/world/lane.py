@@ -8,10 +8,11 @@ from typing import Any
 import numpy as np
 
 from dpu_agent.cache.index import key_words
-from dpu_agent.cluster.directory.search import Search
-from dpu_agent.cluster.limits import MS, WANTS
-from dpu_agent.cluster.node import WAYS
-from dpu_agent.cluster.placement.homes import rows_of
+from dpu_agent.cluster.directory.routes import Routes
+from dpu_agent.cluster.protocol.directory.search import Search
+from dpu_agent.cluster.protocol.limits import MS, WANTS
+from dpu_agent.cluster.protocol.node import WAYS
+from dpu_agent.cluster.protocol.placement.homes import rows_of
 from dpu_agent.data.remote import _want_kernels as kernels
 from dpu_agent.data.remote.wants import (
     WANT,
@@ -21,7 +22,6 @@ from dpu_agent.data.remote.wants import (
     WantBoard,
     WantStage,
 )
-from dpu_agent.features.cluster.directory.routes import Routes
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
 from kvlane.kernels.native.records import Address
 from tests.world.agent_view import SimulatedAgent

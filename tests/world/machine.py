@@ -11,12 +11,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.cluster.limits import MAX_DATAGRAM_BYTES, MS, NEVER
-from dpu_agent.cluster.membership.key_ring import SEAL_BYTES
-from dpu_agent.cluster.membership.requests import MemberRequest
-from dpu_agent.cluster.membership.roster import Rumor
-from dpu_agent.cluster.node import Node
-from dpu_agent.cluster.placement.homes import fingerprints_of, rows_of
+from dpu_agent.cluster.protocol.limits import MAX_DATAGRAM_BYTES, MS, NEVER
+from dpu_agent.cluster.protocol.membership.key_ring import SEAL_BYTES
+from dpu_agent.cluster.protocol.membership.requests import MemberRequest
+from dpu_agent.cluster.protocol.membership.roster import Rumor
+from dpu_agent.cluster.protocol.node import Node
+from dpu_agent.cluster.protocol.placement.homes import fingerprints_of, rows_of
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.v1.gossip_pb2 import Packet
 from tests.world.lane import SimulatedLane

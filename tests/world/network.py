@@ -8,7 +8,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
-from dpu_agent.cluster.limits import MS
+from dpu_agent.cluster.protocol.limits import MS
 
 _TCP_RETRY_NS = 200 * MS
 

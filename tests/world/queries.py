@@ -7,15 +7,15 @@ from collections.abc import Callable
 import numpy as np
 
 from dpu_agent.cache.index import key_words
-from dpu_agent.cluster.limits import MS
-from dpu_agent.cluster.placement.homes import Words
+from dpu_agent.cluster.directory.lookups import _lookup_kernels as kernels
+from dpu_agent.cluster.directory.lookups.records import MESSAGE_WORDS
+from dpu_agent.cluster.directory.routes import Routes
+from dpu_agent.cluster.protocol.limits import MS
+from dpu_agent.cluster.protocol.placement.homes import Words
 from dpu_agent.data.counting import NOWHERE
 from dpu_agent.data.remote._query_kernels import QUERY_BYTES, begin_query, leave_query
 from dpu_agent.data.remote.queries import Column, Query, QueryStage
 from dpu_agent.data.remote.wants import Bell
-from dpu_agent.features.cluster.directory.lookups import _lookup_kernels as kernels
-from dpu_agent.features.cluster.directory.lookups.records import MESSAGE_WORDS
-from dpu_agent.features.cluster.directory.routes import Routes
 from kvlane.capsule import KeyArray, Opcode
 from kvlane.kernels.native.records import Address
 from tests.world.agent_view import SimulatedAgent

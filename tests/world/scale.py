@@ -9,11 +9,11 @@ from functools import partial
 
 import numpy as np
 
-from dpu_agent.cluster.directory.search import Search
-from dpu_agent.cluster.limits import MS, SECOND
-from dpu_agent.cluster.membership.requests import Rounds
-from dpu_agent.cluster.node import Way
-from dpu_agent.cluster.placement.homes import rows_of
+from dpu_agent.cluster.protocol.directory.search import Search
+from dpu_agent.cluster.protocol.limits import MS, SECOND
+from dpu_agent.cluster.protocol.membership.requests import Rounds
+from dpu_agent.cluster.protocol.node import Way
+from dpu_agent.cluster.protocol.placement.homes import rows_of
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
 from kvlane.limits import KEY_BYTES, MAX_KEYS_PER_CAPSULE
 from kvlane.trace import Request

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
-from dpu_agent.cluster.limits import MS, PROTOCOL_VERSION, SECOND
-from dpu_agent.cluster.membership.key_ring import SECRET_BYTES, KeyRing
-from dpu_agent.cluster.membership.timing import TIMINGS, Timing
-from dpu_agent.cluster.node import Node
-from dpu_agent.cluster.settings import SharedSettings
+from dpu_agent.cluster.protocol.limits import MS, PROTOCOL_VERSION, SECOND
+from dpu_agent.cluster.protocol.membership.key_ring import SECRET_BYTES, KeyRing
+from dpu_agent.cluster.protocol.membership.timing import TIMINGS, Timing
+from dpu_agent.cluster.protocol.node import Node
+from dpu_agent.cluster.protocol.settings import SharedSettings
 from kvlane.cluster.v1.gossip_pb2 import Member
 from tests.world.machine import Machine
 from tests.world.network import Network

@@ -1,1 +1,1 @@
-"""The directory of the members that hold each block, and searches in it."""
+"""The announcements of this member's blocks, and the lookups of others' blocks."""

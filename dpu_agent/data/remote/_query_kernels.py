@@ -7,8 +7,14 @@ from numpy.typing import NDArray
 
 from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cache._index_kernels import KeyWords
-from dpu_agent.cluster.directory._chain_kernels import CHAIN, HERE, PREFIX, UNKNOWN, UNRELATED
-from dpu_agent.cluster.placement._placement_kernels import fingerprint_of
+from dpu_agent.cluster.protocol.directory._chain_kernels import (
+    CHAIN,
+    HERE,
+    PREFIX,
+    UNKNOWN,
+    UNRELATED,
+)
+from dpu_agent.cluster.protocol.placement._placement_kernels import fingerprint_of
 from dpu_agent.data.counting import NOWHERE, Words
 from dpu_agent.data.remote._want_kernels import ring_bell
 from dpu_agent.data.remote.queries import QUERIES, QUERY, Column, Query, QueryStage, query_at

@@ -6,9 +6,9 @@ import numpy as np
 
 from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cache._index_kernels import KeyWords
-from dpu_agent.cluster.directory._table_kernels import find
-from dpu_agent.cluster.limits import FETCH_BYTES, STRIPE_BYTES, WANT_KEYS, WANTS
-from dpu_agent.cluster.placement._placement_kernels import fingerprint_of
+from dpu_agent.cluster.protocol.directory._table_kernels import find
+from dpu_agent.cluster.protocol.limits import FETCH_BYTES, STRIPE_BYTES, WANT_KEYS, WANTS
+from dpu_agent.cluster.protocol.placement._placement_kernels import fingerprint_of
 from dpu_agent.data.counting import Words
 from dpu_agent.data.remote.wants import (
     FIRST_WANT_ID,

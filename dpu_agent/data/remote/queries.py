@@ -29,7 +29,7 @@ class Column(IntEnum):
     """A query's arrays, with a word for each key."""
 
     FINGERPRINTS = 0
-    STATES = 1  # as in dpu_agent.cluster.directory._chain_kernels
+    STATES = 1  # as in dpu_agent.cluster.protocol.directory._chain_kernels
     HOLDERS = 2  # a boot number, or 0
     TARGETS = 3  # the boot number of the member to ask next; in the end, a KeyStatus byte each
     QUESTIONS = 4  # the number of the question that awaits its answer, or 0
@@ -42,7 +42,7 @@ class Query:
     bell: Address[Any]  # the Bell of the lane whose command waits; NULL = no command waits
     columns: Address[int]  # MAX_KEYS_PER_CAPSULE words for each Column
     key_count: int
-    kind: int  # as in dpu_agent.cluster.directory._chain_kernels
+    kind: int  # as in dpu_agent.cluster.protocol.directory._chain_kernels
     turn: int
     asks_homes: int  # 1 = this round asks homes, 0 = it asks holders
     unsent_keys: int

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from dpu_agent.base._ticket_kernels import GATE_WORDS, Gate
-from dpu_agent.cluster.limits import HOLDER_BITS, WANT_KEYS, WANTS
+from dpu_agent.cluster.protocol.limits import HOLDER_BITS, WANT_KEYS, WANTS
 from dpu_agent.data.remote.queries import QUERIES, QUERY, Column, Query
 from kvlane.kernels.native.rawmem import accessor
 from kvlane.kernels.native.records import Address, dtype_of

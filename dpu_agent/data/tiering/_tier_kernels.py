@@ -16,7 +16,7 @@ from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache._slot_kernels import LEDGER
 from dpu_agent.cache._use_kernels import match_chain, order_chain, use_copies
 from dpu_agent.cache.policy._protection_kernels import PERSISTENT_CLASS
-from dpu_agent.cluster.stamps import ABSENT
+from dpu_agent.cluster.protocol.stamps import ABSENT
 from dpu_agent.data._capsule_kernels import (
     SUCCEEDED,
     descriptor_of,

@@ -5,7 +5,7 @@ from contextlib import ExitStack, closing
 import numpy as np
 import pytest
 
-from dpu_agent.features.isolation.feature import CONSENT
+from dpu_agent.upkeep.isolation.feature import CONSENT
 from host_driver import KeyStatus, Namespace
 from host_driver.cluster import ClusterClient
 from host_driver.integrations.agent_link import AgentLink

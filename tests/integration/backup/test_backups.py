@@ -18,8 +18,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from dpu_agent.features.backup.repository import Repository
-from dpu_agent.features.backup.targets import FolderTarget
+from dpu_agent.backup.repository import Repository
+from dpu_agent.backup.targets import FolderTarget
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.key_service import MasterKeyFile

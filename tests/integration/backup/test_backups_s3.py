@@ -5,10 +5,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from dpu_agent.backup.buckets import read_s3_keys
+from dpu_agent.backup.repository import Repository
+from dpu_agent.backup.targets import open_target
 from dpu_agent.config import AgentConfig, BackupConfig
-from dpu_agent.features.backup.buckets import read_s3_keys
-from dpu_agent.features.backup.repository import Repository
-from dpu_agent.features.backup.targets import open_target
 from kvlane.base.settings.config import load_mapping
 from kvlane.errors import ConfigError
 from tests.support.backup.backups import delete, disks, found, run, running, store

@@ -5,8 +5,8 @@ import socket
 import pytest
 from click.testing import CliRunner
 
+from dpu_agent.backup.feature import Backups
 from dpu_agent.config import AgentConfig, BackupConfig
-from dpu_agent.features.backup.feature import Backups
 from kvlane.base.settings.agent_settings import NvmeConfig
 from kvlane.errors import StorageError
 from kvlane_tools.command_line.main import main

@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from dpu_agent.cluster.membership.roster import ALIVE
-from dpu_agent.features.nvmeof.wire import NvmeStatusError, Status
+from dpu_agent.cluster.protocol.membership.roster import ALIVE
+from dpu_agent.nvmeof.wire import NvmeStatusError, Status
 from host_driver import KeyStatus, Namespace, errors
 from host_driver.cluster import ClusterClient
 from kvlane_tools.nvme_host import NvmeHost

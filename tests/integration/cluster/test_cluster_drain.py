@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from dpu_agent.features.cluster.journal.journal_file import JournalFile
+from dpu_agent.cluster.journal.journal_file import JournalFile
 from host_driver.cluster import ClusterClient
 from kvlane.errors import CapacityError, TransferError
 from tests.support.cluster.clusters import (

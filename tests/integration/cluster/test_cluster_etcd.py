@@ -11,8 +11,8 @@ import pytest
 from aetcd import rpc
 from click.testing import CliRunner
 
+from dpu_agent.cluster.transport.etcd import EtcdClient, require_etcd_client
 from dpu_agent.config.cluster import ClusterConfig
-from dpu_agent.features.cluster.transport.etcd import EtcdClient, require_etcd_client
 from kvlane.base.settings.config import load_mapping
 from kvlane.control.tls import make_certificates
 from kvlane.errors import ConfigError

@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 
 import host_driver
-from dpu_agent.cluster.limits import STRIPE_BYTES, WANTS
-from dpu_agent.cluster.placement.homes import fingerprints_of
+from dpu_agent.cluster.protocol.limits import STRIPE_BYTES, WANTS
+from dpu_agent.cluster.protocol.placement.homes import fingerprints_of
 from host_driver import DriverConfig, Namespace, SyncDpu
 from host_driver.cluster import ClusterClient
 from host_driver.control import ControlClient
@@ -44,7 +44,7 @@ def patched(statement: str) -> tuple[str, ...]:
     """Return the prefix of an agent that first runs a statement."""
     program = f"""
 import sys
-from dpu_agent.features.cluster.fetching import holder, opening
+from dpu_agent.cluster.fetching import holder, opening
 {statement}
 del sys.argv[: [each.startswith("--listen") for each in sys.argv].index(True) - 1]
 from kvlane_tools.command_line.emulate import emulate

@@ -12,7 +12,7 @@ import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 import host_driver
-from dpu_agent.cluster.placement.homes import fingerprints_of
+from dpu_agent.cluster.protocol.placement.homes import fingerprints_of
 from dpu_agent.data.remote.queries import QUERIES
 from dpu_agent.security.cluster_key_file import add_key, read_keys
 from host_driver import DriverConfig, Namespace

@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from dpu_agent.cluster.limits import WANTS
+from dpu_agent.cluster.protocol.limits import WANTS
 from host_driver import KeyStatus, Namespace, SyncDpu
 from kvlane_tools.cluster.local import LocalAgent, LocalCluster
 from kvlane_tools.replay.payload import verify
@@ -36,7 +36,7 @@ _SEEDS = itertools.count(10_000)
 IDLE_S = 0.4
 SOON_IDLE = f"""
 import sys
-from dpu_agent.features.cluster.fetching import fetcher
+from dpu_agent.cluster.fetching import fetcher
 fetcher.IDLE_S = {IDLE_S}
 del sys.argv[: [each.startswith("--listen") for each in sys.argv].index(True) - 1]
 from kvlane_tools.command_line.emulate import emulate

@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from dpu_agent.features.nvmeof.wire import Status
+from dpu_agent.nvmeof.wire import Status
 from host_driver import ConversationClient, KeyStatus, errors
 from kvlane_tools.nvme_host import NvmeHost
 from tests.support.cluster.clusters import (

@@ -6,7 +6,7 @@ from contextlib import closing
 import numpy as np
 import pytest
 
-from dpu_agent.features.conversations.database import FILE
+from dpu_agent.conversations.database import FILE
 from host_driver import errors
 from tests.support.agent_process import AgentProcess
 from tests.support.conversations.chats import (

@@ -13,12 +13,12 @@ import pytest
 from click.testing import CliRunner
 
 import host_driver
+from dpu_agent.backup.manifests import parse_backup
+from dpu_agent.backup.repository import PACKS
+from dpu_agent.backup.warden import UNRESTORED
 from dpu_agent.config import AgentConfig
 from dpu_agent.config.nvmeof import DEFAULT_NQN, DISCOVERY_NQN
-from dpu_agent.features.backup.manifests import parse_backup
-from dpu_agent.features.backup.repository import PACKS
-from dpu_agent.features.backup.warden import UNRESTORED
-from dpu_agent.features.nvmeof.wire import ONLY_IF_ABSENT, Admin
+from dpu_agent.nvmeof.wire import ONLY_IF_ABSENT, Admin
 from emulator.link.faults import FaultLink
 from emulator.nic import assembly
 from emulator.wire.opcode import Opcode

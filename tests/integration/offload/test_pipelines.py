@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from dpu_agent.cluster.membership.key_ring import key_line
+from dpu_agent.cluster.protocol.membership.key_ring import key_line
 from host_driver import DriverConfig, KeyStatus, Namespace, SyncDpu, connect_sync
 from kvlane.control import convert
 from kvlane.errors import ConfigError, VersionMismatchError

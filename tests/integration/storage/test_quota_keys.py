@@ -2,7 +2,7 @@
 
 import pytest
 
-from dpu_agent.features.isolation.feature import CONSENT
+from dpu_agent.upkeep.isolation.feature import CONSENT
 from kvlane.errors import OverQuotaError
 from tests.support.backup.backups import keys_of, refusal_of, running, target_in
 from tests.support.conversations.chats import say

@@ -73,8 +73,9 @@ def test_the_status_imports_no_numpy_no_emulator_and_only_listed_modules_of_the_
         "dpu_agent.base.report.units",
         "dpu_agent.base.tier_sizes",
         "dpu_agent.cluster",
-        "dpu_agent.cluster.membership",
-        "dpu_agent.cluster.membership.forgetting",
+        "dpu_agent.cluster.protocol",
+        "dpu_agent.cluster.protocol.membership",
+        "dpu_agent.cluster.protocol.membership.forgetting",
     }
 
 

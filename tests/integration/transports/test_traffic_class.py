@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from dpu_agent.cluster.fetching.opening import open_resources
 from dpu_agent.config import AgentConfig
-from dpu_agent.features.cluster.fetching.opening import open_resources
 from dpu_agent.security.cluster_key_file import add_key
 from emulator.devices.config import FabricConfig
 from emulator.pyverbs.loader import installed

@@ -15,8 +15,8 @@ from tempfile import TemporaryDirectory, mkdtemp
 import numpy as np
 
 import host_driver
-from dpu_agent.cluster.directory.table import EntryTable
-from dpu_agent.cluster.limits import FINGERPRINT_BITS, HOLDERS_PER_ANSWER
+from dpu_agent.cluster.protocol.directory.table import EntryTable
+from dpu_agent.cluster.protocol.limits import FINGERPRINT_BITS, HOLDERS_PER_ANSWER
 from kvlane.capsule import KeyArray
 from kvlane.errors import KvlaneError
 from kvlane_tools.bench.report import BenchResult, Better, Goal, Report, summarise

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 import host_driver
-from dpu_agent.features.values.keys import NO_NAMES, PLACES, KeyMap, name_of
+from dpu_agent.nvmeof.values.keys import NO_NAMES, PLACES, KeyMap, name_of
 from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.io_queue import Workers
 from dpu_agent.segments.segment_log import SegmentLog

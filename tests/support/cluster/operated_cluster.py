@@ -5,8 +5,8 @@ from unittest.mock import patch
 
 import pytest
 
-from dpu_agent.cluster.limits import SECOND
-from dpu_agent.features.conversations.catalogue import COPIES
+from dpu_agent.cluster.protocol.limits import SECOND
+from dpu_agent.conversations.catalogue import COPIES
 from kvlane.control.v1.conversations_pb2 import ChangeConversationRequest, ReadConversationRequest
 from kvlane.errors import ConversationUnavailableError
 from tests.world.agents.chats import Chat, Chats

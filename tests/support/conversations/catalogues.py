@@ -3,9 +3,9 @@
 import shutil
 from contextlib import closing
 
-from dpu_agent.features.conversations.catalogue import Catalogue
-from dpu_agent.features.conversations.database import FILE
-from dpu_agent.features.conversations.mirrors import MirroredCatalogue
+from dpu_agent.conversations.catalogue import Catalogue
+from dpu_agent.conversations.database import FILE
+from dpu_agent.conversations.mirrors import MirroredCatalogue
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 
 WAL = f"{FILE}-wal"

@@ -40,8 +40,8 @@ from random import Random
 import numpy as np
 
 import host_driver
-from dpu_agent.features.backup.repository import Repository
-from dpu_agent.features.backup.targets import FolderTarget
+from dpu_agent.backup.repository import Repository
+from dpu_agent.backup.targets import FolderTarget
 from host_driver import DriverConfig, KeyStatus, Namespace, SyncDpu
 from host_driver.cluster import ClusterClient
 from kvlane.capsule import HEARTBEAT_KEY

@@ -2,9 +2,9 @@
 
 from random import Random
 
-from dpu_agent.features.nvmeof import authentication as chap
-from dpu_agent.features.nvmeof import limits, wire
-from dpu_agent.features.nvmeof.wire import Admin, Fabrics, Kv, NvmeCommand, Pdu
+from dpu_agent.nvmeof import authentication as chap
+from dpu_agent.nvmeof import limits, wire
+from dpu_agent.nvmeof.wire import Admin, Fabrics, Kv, NvmeCommand, Pdu
 from kvlane_tools.nvme_host.host import HOST_NQN, fabrics, kv_command
 from tests.support.nvmeof import nvme_rig as rig
 from tests.support.nvmeof.nvme import chap_key

@@ -10,15 +10,15 @@ import numpy as np
 
 from dpu_agent.config.nvmeof import DEFAULT_NQN, NvmeofConfig, parse_port
 from dpu_agent.data.arena import plain_arena
-from dpu_agent.features.nvmeof import wire
-from dpu_agent.features.nvmeof.bridge import Bridges
-from dpu_agent.features.nvmeof.link import Links
-from dpu_agent.features.nvmeof.queues import QueueState
-from dpu_agent.features.nvmeof.sessions import Sessions
-from dpu_agent.features.nvmeof.subsystem import Subsystem
-from dpu_agent.features.nvmeof.tcp import TcpLink, digest_of
-from dpu_agent.features.nvmeof.values import AgentFacts
-from dpu_agent.features.nvmeof.wire import Fabrics, Kv, Pdu, Property
+from dpu_agent.nvmeof import wire
+from dpu_agent.nvmeof.bridge import Bridges
+from dpu_agent.nvmeof.link import Links
+from dpu_agent.nvmeof.namespace_values import AgentFacts
+from dpu_agent.nvmeof.queues import QueueState
+from dpu_agent.nvmeof.sessions import Sessions
+from dpu_agent.nvmeof.subsystem import Subsystem
+from dpu_agent.nvmeof.tcp import TcpLink, digest_of
+from dpu_agent.nvmeof.wire import Fabrics, Kv, Pdu, Property
 from kvlane.base.system.peers import Peer
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
 from kvlane.kernels.native.calls import PROTOTYPE

@@ -12,12 +12,26 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
 
+from dpu_agent.backup.checkpoint import create
+from dpu_agent.backup.known_blocks import Origin
+from dpu_agent.backup.parts import BackupParts
+from dpu_agent.backup.repository import Repository
+from dpu_agent.backup.restore import restore
+from dpu_agent.backup.sparing_duty import SparingDuty
+from dpu_agent.backup.targets import FolderTarget
 from dpu_agent.base.mirrored_file import MirroredFiles
 from dpu_agent.base.supervisor import Supervisor
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.shape import StoreShape
+from dpu_agent.cluster.member import ClusterMember, Outside
+from dpu_agent.cluster.transport.edge import Edge
+from dpu_agent.cluster.transport.sockets import Sockets
 from dpu_agent.config import AgentConfig
 from dpu_agent.config.nvmeof import NvmeofConfig
+from dpu_agent.conversations.caller import SessionCaller
+from dpu_agent.conversations.keeper import Keeper
+from dpu_agent.conversations.ledger import LISTED_RIVALS
+from dpu_agent.conversations.service import ConversationService
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.core.frame_purge import FramePurge
 from dpu_agent.core.load_meter import RecentLoad
@@ -29,22 +43,8 @@ from dpu_agent.data.arena import plain_arena
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.fairness.config import FairnessConfig
 from dpu_agent.data.fairness.shares import Fairness
-from dpu_agent.features.backup.checkpoint import create
-from dpu_agent.features.backup.known_blocks import Origin
-from dpu_agent.features.backup.parts import BackupParts
-from dpu_agent.features.backup.repository import Repository
-from dpu_agent.features.backup.restore import restore
-from dpu_agent.features.backup.sparing_duty import SparingDuty
-from dpu_agent.features.backup.targets import FolderTarget
-from dpu_agent.features.cluster.member import ClusterMember, Outside
-from dpu_agent.features.cluster.transport.edge import Edge
-from dpu_agent.features.cluster.transport.sockets import Sockets
-from dpu_agent.features.conversations.caller import SessionCaller
-from dpu_agent.features.conversations.keeper import Keeper
-from dpu_agent.features.conversations.ledger import LISTED_RIVALS
-from dpu_agent.features.conversations.service import ConversationService
-from dpu_agent.features.values.feature import NvmeValues
-from dpu_agent.features.values.known_namespaces import KnownNamespaces
+from dpu_agent.nvmeof.values.feature import NvmeValues
+from dpu_agent.nvmeof.values.known_namespaces import KnownNamespaces
 from dpu_agent.offload.opening import Offload
 from dpu_agent.security.cluster_key_file import read_keys
 from dpu_agent.tenants.sources import Sources

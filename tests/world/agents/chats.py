@@ -9,7 +9,7 @@ from contextlib import suppress
 from hashlib import sha256
 from typing import NamedTuple
 
-from dpu_agent.features.conversations.catalogue import OWN
+from dpu_agent.conversations.catalogue import OWN
 from kvlane.cluster.v1.conversation_calls_pb2 import ConversationCall
 from kvlane.control.conversations import ID_BYTES, TOKEN_BYTES, ListedBlock, blocks_message
 from kvlane.control.v1 import conversations_pb2 as messages

@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
-from dpu_agent.cluster.membership.roster import ALIVE
-from dpu_agent.features.values.keys import KeyMap
+from dpu_agent.cluster.protocol.membership.roster import ALIVE
+from dpu_agent.nvmeof.values.keys import KeyMap
 from dpu_agent.offload.frames import data_key_id
 from dpu_agent.offload.key_directory import KeyDirectory
 from kvlane.errors import KvlaneError

@@ -20,7 +20,7 @@ import numpy as np
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.shape import StoreShape
 from dpu_agent.cache.store import BlockStore
-from dpu_agent.cluster.limits import SECOND
+from dpu_agent.cluster.protocol.limits import SECOND
 from dpu_agent.segments.entry_list import DESCRIBING, HELD_ENTRY
 from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.locations import NOWHERE

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable
 from random import Random
 
-from dpu_agent.features.cluster.transport.etcd import TIMEOUT_S
+from dpu_agent.cluster.transport.etcd import TIMEOUT_S
 from kvlane.errors import AgentUnreachableError
 
 SETTINGS_KEY = b"/kvlane/settings"

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from dpu_agent.cluster.limits import MS
+from dpu_agent.cluster.protocol.limits import MS
 from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.errors import ConfigError, KvlaneError

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
-from dpu_agent.cluster.limits import MS, NEVER
+from dpu_agent.cluster.protocol.limits import MS, NEVER
 
 _DRIFT_NS = 50 * MS
 """Members that cannot hear each other agree on the time only so closely."""

@@ -11,8 +11,8 @@ from hashlib import sha256
 from random import Random
 from typing import Any
 
-from dpu_agent.cluster.limits import SECOND
-from dpu_agent.features.nvmeof.wire import ONLY_IF_ABSENT, NvmeStatusError, Status
+from dpu_agent.cluster.protocol.limits import SECOND
+from dpu_agent.nvmeof.wire import ONLY_IF_ABSENT, NvmeStatusError, Status
 from kvlane.capsule import KeyStatus
 from kvlane.errors import AgentUnreachableError, KvlaneError, TransferError
 from tests.world.agents.agent import SimulatedAgent

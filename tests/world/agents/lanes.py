@@ -15,15 +15,15 @@ from numpy.typing import ArrayLike
 
 from dpu_agent.base.supervisor import Loop
 from dpu_agent.cache._store_kernels import Statuses
-from dpu_agent.cluster.membership.roster import Rumor
-from dpu_agent.cluster.placement.homes import rows_of
+from dpu_agent.cluster.protocol.membership.roster import Rumor
+from dpu_agent.cluster.protocol.placement.homes import rows_of
+from dpu_agent.cluster.transport.edge import Edge
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.core.local_blocks import NOT_FOUND, OK, LocalBlocks, NewBlocks
 from dpu_agent.core.replicas import MaySend
 from dpu_agent.data._serve_kernels import ResumedCommand
 from dpu_agent.data.remote.deferred import Defer, DeferredCommand
 from dpu_agent.data.tiering._tier_kernels import UNWRITTEN
-from dpu_agent.features.cluster.transport.edge import Edge
 from dpu_agent.offload.pipelines import Pipeline
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.capsule import KeyArray, KeyStatus, Opcode

@@ -12,7 +12,7 @@ from random import Random
 from typing import Any
 
 from dpu_agent.base.environment import Environment
-from dpu_agent.cluster.limits import MS, SECOND
+from dpu_agent.cluster.protocol.limits import MS, SECOND
 from tests.world.network import Network
 
 # ruff: noqa: D102 - asyncio and Environment describe these methods

@@ -9,22 +9,22 @@ from typing import Any
 
 import numpy as np
 
-from dpu_agent.cluster.stamps import ABSENT
+from dpu_agent.cluster.protocol.stamps import ABSENT
 from dpu_agent.config.nvmeof import NvmeNamespaceConfig
 from dpu_agent.core.feature import AgentParts
-from dpu_agent.features.nvmeof.data import _member_kernels as kernels
-from dpu_agent.features.nvmeof.data import records
-from dpu_agent.features.nvmeof.data._value_kernels import (
+from dpu_agent.nvmeof.data import _member_kernels as kernels
+from dpu_agent.nvmeof.data import records
+from dpu_agent.nvmeof.data._value_kernels import (
     FIRST_MEMBER_STEP,
     OPCODES,
     Step,
     derive_keys,
 )
-from dpu_agent.features.nvmeof.data.libraries import aes_address
-from dpu_agent.features.nvmeof.data.records import OwnedRecord
-from dpu_agent.features.nvmeof.values import Values
-from dpu_agent.features.nvmeof.wire import COMMAND, Kv, NvmeCommand, NvmeStatusError, Status
-from dpu_agent.features.values.feature import NvmeValues
+from dpu_agent.nvmeof.data.libraries import aes_address
+from dpu_agent.nvmeof.data.records import OwnedRecord
+from dpu_agent.nvmeof.namespace_values import Values
+from dpu_agent.nvmeof.values.feature import NvmeValues
+from dpu_agent.nvmeof.wire import COMMAND, Kv, NvmeCommand, NvmeStatusError, Status
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.capsule import KeyStatus, Opcode
 from kvlane.kernels.native.records import Address

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
-from dpu_agent.cluster.limits import MAX_DATAGRAM_BYTES, SECOND
+from dpu_agent.cluster.protocol.limits import MAX_DATAGRAM_BYTES, SECOND
 from tests.world.agents.loop import MachineClock, VirtualLoop, finish
 from tests.world.network import Network
 

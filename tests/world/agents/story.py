@@ -15,7 +15,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from dpu_agent.cluster.limits import SECOND
+from dpu_agent.cluster.protocol.limits import SECOND
 from dpu_agent.config import AgentConfig, ConversationsConfig
 from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.security.cluster_key_file import add_key

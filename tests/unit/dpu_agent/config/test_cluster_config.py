@@ -6,8 +6,8 @@ import socket
 
 import pytest
 
+from dpu_agent.cluster.transport.sockets import bind
 from dpu_agent.config.cluster import ClusterConfig
-from dpu_agent.features.cluster.transport.sockets import bind
 from kvlane.base.settings.config import load_text, render
 from kvlane.errors import ConfigError
 

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 from click.testing import CliRunner
 
-from dpu_agent.cluster.membership.key_ring import key_line
+from dpu_agent.cluster.protocol.membership.key_ring import key_line
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.key_service import KeyService, MasterKeyFile

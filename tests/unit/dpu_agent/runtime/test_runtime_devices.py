@@ -2,8 +2,8 @@
 
 import pytest
 
+from dpu_agent.cluster.fetching.opening import backend_of, member_transports
 from dpu_agent.config import AgentConfig
-from dpu_agent.features.cluster.fetching.opening import backend_of, member_transports
 from dpu_agent.runtime.devices import devices_of
 from host_driver import DriverConfig
 from host_driver.connection.choice import device_config

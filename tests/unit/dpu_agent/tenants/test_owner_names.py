@@ -6,10 +6,10 @@ import os
 import numpy as np
 import pytest
 
-from dpu_agent.features.clearing.tenant_blocks import TenantBlocks
 from dpu_agent.tenants import owner_names
 from dpu_agent.tenants.owner_names import FILE_NAME, OwnerName, namespace_id, tenant_id
 from dpu_agent.tenants.sources import Sources, source_of
+from dpu_agent.upkeep.clearing.tenant_blocks import TenantBlocks
 from kvlane.control.v1 import control_pb2
 from kvlane.namespace import Namespace
 from tests.support.storage.plain_stores import make_store

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from dpu_agent.config import AgentConfig
 from dpu_agent.config.nvmeof import NvmeofConfig
-from dpu_agent.features.nvmeof.target import read_chap_keys
+from dpu_agent.nvmeof.target import read_chap_keys
 from dpu_agent.security.audit_keys import read_public_key
 from dpu_agent.security.audit_verify import verify_log
 from dpu_agent.security.cluster_key_file import read_keys

@@ -1,0 +1,1 @@
+"""The directory of the members that hold each block, and searches in it."""

@@ -1,1 +1,0 @@
-"""The features of an agent, each in one folder and with one protocol."""

@@ -1,1 +1,0 @@
-"""The announcements of this member's blocks, and the lookups of others' blocks."""

@@ -1,0 +1,1 @@
+"""The small features that look after stored blocks, each in one folder."""
