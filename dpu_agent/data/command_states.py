@@ -39,7 +39,7 @@ class CommandState(IntEnum):
     AWAITING_SLOTS = auto()  # A STORE waits in the room queue, and holds no room.
     AWAITING_WRITER = auto()  # A persistent STORE waits for another writer, and holds no slot.
     AWAITING_PERSISTENCE = auto()  # A persistent STORE waits until its blocks are in files.
-    AWAITING_COPIES = auto()  # A persistent STORE waits until enough members have synced it.
+    AWAITING_COPIES = auto()  # A persistent STORE waits until enough nodes have synced it.
     AWAITING_PROMOTION = auto()  # A RETRIEVE waits for blocks from lower tiers.
     AWAITING_DELETION = auto()  # A DELETE waits until the lower tiers have removed its blocks.
     AWAITING_PURGE = auto()  # A STORE waits, unexecuted, while frames of destroyed keys go.
@@ -65,7 +65,7 @@ class CommandInput(IntEnum):
     HEARTBEAT = auto()  # The command only asks for a sign of life, which needs no permission.
     NEEDS_QUOTA = auto()  # The command moves payload, and its tenant has quotas.
     EXPIRED = auto()  # The tiers have expired blocks under the command's keys.
-    NEEDS_CLUSTER = auto()  # Other members may change the answer.
+    NEEDS_CLUSTER = auto()  # Other nodes may change the answer.
     WANTED = auto()  # The keys that are missing are to come by wants.
     CONTESTED = auto()  # Another writer has taken some keys, and has not published them.
     PARTLY_PINNED = auto()  # Some blocks are pinned, and others are still missing.
@@ -87,9 +87,9 @@ class CommandAction(IntEnum):
     START = auto()  # Count the command. Returns what it must wait for, or the kind of command.
     REFUSE = auto()  # Set the status OVER_QUOTA.
     DISPATCH = auto()  # Returns the kind of command: STORE, RETRIEVE, LOOKUP or DELETE.
-    ASK_CLUSTER = auto()  # Hand the keys to the lookup thread, or to the cluster member.
+    ASK_CLUSTER = auto()  # Hand the keys to the lookup thread, or to the cluster.
     ASK_EXPIRY = auto()  # Hand the keys to the tier thread, which deletes the expired blocks.
-    ASK_COPIES = auto()  # Hand the stored keys to the cluster member, for the files and the copies.
+    ASK_COPIES = auto()  # Hand the stored keys to the cluster, for the SSD and the replicas.
     ASK_TIERS = auto()  # Hand the awaited keys to the lane's waiters, or the tier thread.
     RESERVE = auto()  # Check regions and reserve slots. Returns COMPLETE or NEEDS_TIERS.
     ASK_ROOM = auto()  # Join the room queue.
@@ -111,7 +111,7 @@ class CommandAction(IntEnum):
     UNPIN = auto()  # Unpin the blocks; a block whose slot was reused is ABORTED.
     PERSIST = auto()  # Returns COMPLETE, or a wait: CONTESTED, NEEDS_TIERS or NEEDS_CLUSTER.
     MARK_VOLATILE = auto()  # In a persistent STORE, mark keys with no such copy NOT_PERSISTENT.
-    MARK_UNCOPIED = auto()  # Mark the keys that too few members have synced NOT_PERSISTENT.
+    MARK_UNCOPIED = auto()  # Mark the keys that too few nodes have synced NOT_PERSISTENT.
     LOOK_UP = auto()  # Find the keys in all tiers, and add the cluster's answer.
     DELETE = auto()  # Delete from the top tier. Returns COMPLETE or NEEDS_TIERS.
     MARK_DELETED = auto()  # Mark the keys that the lower tiers have removed as OK.
