@@ -133,6 +133,11 @@ class ScriptedAgent:
         self.send(write)
 
 
+def unequal_blocks(count: int) -> list[Any]:
+    """Blocks whose neighbours differ in length and bytes, so that a wrong index shows."""
+    return [np.full(1 + number % 251, number % 241, np.uint8) for number in range(count)]
+
+
 class Rig:
     """A command queue on one loopback device, a scripted agent on the other; no thread."""
 

@@ -44,6 +44,7 @@ class ReadingLane(ExitStack):
         shape = StoreShape.of_tier(MEMORY_BYTES, LONGEST_BYTES)
         self._arena = arena = plain_arena(MEMORY_BYTES)
         self.top = open_store(shape, arena, make_policy("lru", shape.slots), 1, is_lowest=False)
+        self._shift_slots()
         sizes = {"capacity_bytes": 32 << 20, "segment_bytes": 2 << 20} | settings
         config = NvmeConfig(directories=":".join(map(str, self.paths)), **sizes)
         self.files = NvmeTier(config, self.top, arena.address, seed=2, clock=time.monotonic_ns)
@@ -71,6 +72,13 @@ class ReadingLane(ExitStack):
         self._turned_at, self._skipped_ns = time.monotonic_ns(), 0
         self.host = self.attach(1)
 
+    def _shift_slots(self):
+        """Use up and free some slots, so that a block has another number in each tier."""
+        keys = key_array(*range(1000, 1037))
+        slots, _ = self.top.reserve(keys, np.ones(len(keys), np.int64))
+        self.top.publish(slots, np.zeros(len(keys), np.uint32), 0)
+        self.top.delete(keys)
+
     def attach(self, session):
         host = CapsuleHost(device := self._fabric.devices[1])
         host.memory = device.alloc(4 * MEMORY_BYTES)
@@ -85,8 +93,10 @@ class ReadingLane(ExitStack):
             if not self.files.mover.step(time.monotonic_ns()):
                 wait_for_input([self.files.fileno()], 0.01)
 
-    def put_on_ssd(self, numbers, nbytes=16 << 10):
+    def put_on_ssd(self, numbers, block_bytes=0):
+        """Without ``block_bytes``, the blocks have unequal lengths of nearly 16 KiB."""
         for number in numbers:
+            nbytes = block_bytes or (16 << 10) - 7 * (number % 500)
             keys, block, kept = key_array(number), block_of(number, nbytes), []
             slots, _ = self.top.reserve(keys, np.array([nbytes]))
             self._arena.buffer[self.top.slot_offset(int(slots[0])) :][:nbytes] = block

@@ -20,7 +20,7 @@ from kvlane.capsule import CommandFlags, KeyStatus
 from kvlane.errors import ProtocolError, TransferError
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
 from kvlane.transport.verbs.records import RecordArray
-from tests.support.driver.scripted_agent import Received, Rig
+from tests.support.driver.scripted_agent import Received, Rig, unequal_blocks
 
 RKEY = 4711
 
@@ -150,12 +150,17 @@ def test_a_block_as_large_as_the_staging_goes_alone() -> None:
     assert large.result().ok.all()
 
 
-def test_registered_blocks_fill_capsules() -> None:
-    rig = Rig()
-    blocks = np.zeros((MAX_KEYS_PER_CAPSULE + 1, 64), np.uint8)
-    store(rig, list(blocks), [RKEY] * len(blocks))
-    sizes = [len(item.command.descriptors) for item in rig.agent.commands()]
-    assert sizes == [MAX_KEYS_PER_CAPSULE, 1]
+@pytest.mark.parametrize("call", [store, retrieve])
+def test_registered_blocks_fill_capsules_with_their_own_descriptors(call: Any) -> None:
+    rig, blocks = Rig(), unequal_blocks(MAX_KEYS_PER_CAPSULE + 6)
+    call(rig, blocks, rkeys := [RKEY + number for number in range(len(blocks))], checksums=True)
+    capsules = [item.command.descriptors for item in rig.agent.commands()]
+    assert [*map(len, capsules)] == [MAX_KEYS_PER_CAPSULE, 6]
+    sent = np.concatenate(capsules)
+    assert sent["addr"].tolist() == [block.ctypes.data for block in blocks]
+    assert sent["length"].tolist() == [*map(len, blocks)]
+    assert sent["rkey"].tolist() == rkeys
+    assert call is retrieve or sent["checksum"].tolist() == [*map(zlib.crc32, blocks)]
 
 
 def test_a_failure_gives_the_staging_back() -> None:
