@@ -36,6 +36,7 @@ def test_every_contract_is_kept() -> None:
         ("dpu_agent/cluster/protocol/placement/breach.py", "import dpu_agent.cache", "breach"),
         ("proto/kvlane/breach.py", "import host_driver", "kvlane.breach"),
         ("host_driver/breach.py", "import kvlane.transport.hardware.device", "host_driver.breach"),
+        ("kvlane_tools/breach.py", "import tests.world", "kvlane_tools.breach"),
         ("emulator/breach.py", "import pyverbs.cq", "emulator.breach"),
         ("emulator/wire/breach.py", "import time", "emulator.wire.breach"),
         ("dpu_agent/cache/breach.py", "import random", "dpu_agent.cache.breach"),

@@ -2,7 +2,6 @@
 
 import sys
 
-from kvlane.errors import KvlaneError
 from kvlane_tools.command_line.main import main
 from tests.studies.command import bench
 
@@ -10,7 +9,4 @@ if __name__ == "__main__":
     if sys.argv[1:2] in (["gains"], ["ceiling"]):
         main(["bench", *sys.argv[1:]])
     else:
-        try:
-            bench(prog_name="make bench")
-        except KvlaneError as error:
-            sys.exit(f"error: {error}")
+        bench(prog_name="make bench")

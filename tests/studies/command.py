@@ -15,6 +15,7 @@ from kvlane_tools.bench.report import FailedBench, Report, show
 from kvlane_tools.bench.workload import LINKS, PCIE
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.bench import ALL, form_of, markdown_option, rounds_option, say
+from kvlane_tools.command_line.main import FailedCommandError
 from tests.studies import hits_options
 from tests.studies.catalogue import BENCHES, STUDIES
 from tests.studies.data_path import trace as requests
@@ -32,7 +33,15 @@ _TRACED: dict[str, Callable[..., Report]] = {
 }
 
 
-@click.command()
+class _OneLineErrors(click.Command):
+    def invoke(self, ctx: click.Context) -> Any:
+        try:
+            return super().invoke(ctx)
+        except KvlaneError as error:
+            raise FailedCommandError(str(error)) from error
+
+
+@click.command(cls=_OneLineErrors, context_settings={"show_default": True})
 @click.argument(
     "name",
     type=click.Choice([ALL, *BENCHES, *STUDIES, hits.NAME, network.NAME, connectors.NAME]),

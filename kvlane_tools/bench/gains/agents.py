@@ -1,4 +1,4 @@
-"""Claims about the agent itself: long contexts, latency, the size of a cluster, and compression."""
+"""Claims about the agent itself: long contexts, latency, and compression."""
 
 from __future__ import annotations
 
@@ -38,10 +38,9 @@ from kvlane_tools.bench.workload import (
 )
 from kvlane_tools.fabric.playing import FabricRun
 from kvlane_tools.fabric.scenario import read_scenario
-from tests.world.experiments import directory_costs, spread
 
 _BLOCK_TOKENS, _SMALL_BYTES, _CALLS = 256, 4096, 2000
-_LEAST_CAPACITY_BYTES, _UPDATES, _LOSS = 256 * MIB, 20, 0.01
+_LEAST_CAPACITY_BYTES = 256 * MIB
 
 
 @contextmanager
@@ -133,20 +132,6 @@ def access_times() -> list[GainClaim]:
             "a round trip with 4 KiB through one switch; 100 Gb/s and 1 us on each link",
         ),
     ]
-
-
-def cluster_size(nodes: int) -> GainClaim:
-    """Simulate the members' own protocol code in virtual time."""
-    news, directory = spread(1, nodes, _LOSS, _UPDATES), directory_costs(1, nodes, 1024, seconds=2)
-    return GainClaim(
-        "1,024 nodes",
-        verdict(news["p99_s"] < np.inf and directory["found_part"] >= 1, is_decided=nodes >= 1024),
-        f"news reaches all in {news['median_s']:.1f} s, at {news['mean_kb_per_s']:.1f} kB/s each; "
-        f"lookups find {100 * directory['found_part']:.0f} % in "
-        f"{directory['round_trips_per_match']:.1f} round trips",
-        MODELLED,
-        f"the protocol's code on {nodes:,} simulated members; news with 1 % loss",
-    )
 
 
 def compression(path: str) -> GainClaim:

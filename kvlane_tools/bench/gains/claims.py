@@ -42,7 +42,6 @@ class GainsInputs:
     nvme_usd_per_gb: float = setting(0.3, "Price of drives.", minimum=0)
     context_tokens: int = setting(100_000, "The shorter context.", minimum=1, maximum=400_000)
     row_bytes: int = setting(2048, "A token's bytes there.", unit=BYTES, minimum=16, maximum=4096)
-    nodes: int = setting(1024, "Nodes of the simulated cluster.", minimum=4, maximum=4096)
     sessions: str = setting("", "A trace of AI agents' sessions; if empty, their rows are not run.")
     session_count: int = setting(4, "Concurrent sessions.", minimum=3, maximum=256)
     session_scale: int = setting(

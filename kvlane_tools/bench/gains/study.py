@@ -99,8 +99,6 @@ def run(rounds: int, progress: Progress, paths: Sequence[Path], inputs: GainsInp
     gains.claims += [agents.long_contexts(inputs), compression, judges[0].price()]
     progress("access times")
     gains.claims += [*agents.access_times(), judges[0].without_rdma(agents.software_gbps(rounds))]
-    progress(f"{inputs.nodes:,} nodes")
-    gains.claims.append(agents.cluster_size(inputs.nodes))
     gains.sessions = sessions.run() if sessions else None
     gains.claims += session_claims(gains.sessions)
     if paced:

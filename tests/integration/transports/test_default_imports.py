@@ -41,7 +41,7 @@ def logs_of(folder, options, **config):
     ):
         try:
             target = json.loads(agent.stdout.readline())["control"]
-            host = run_python(["-c", HOST, target, json.dumps(config)])
+            host = run_python(["-c", HOST, target, json.dumps(config)], cwd=folder)
         finally:
             agent.terminate()
     assert host.returncode == 0, host.stderr

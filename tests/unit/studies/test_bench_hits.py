@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from kvlane.errors import ConfigError
 from kvlane.trace import Request
 from kvlane_tools.bench.agent_sessions import AgentTurn
-from kvlane_tools.command_line.main import main
+from tests.studies.command import bench
 from tests.studies.full_tier import hits, prompts
 
 
@@ -37,8 +37,8 @@ def test_a_full_tier_hits_each_prompt_that_returns_soon(tmp_path, engine_blocks,
     lines = [json.dumps({"hash_ids": [*range(at, at + 16)]}) for at in range(0, 128, 16)]
     (trace := tmp_path / "trace.jsonl").write_text("\n".join(lines * 2))
     sizes = f"--block-kib=16 --memory-blocks=96 --ssd-blocks=512 --engine-blocks={engine_blocks}"
-    command = f"bench hits --trace={trace} --passes=28 --policies=lru --json {sizes}"
-    told = json.loads(CliRunner().invoke(main, command).stdout.splitlines()[-1])
+    command = f"hits --trace={trace} --passes=28 --policies=lru --json {sizes}"
+    told = json.loads(CliRunner().invoke(bench, command).stdout.splitlines()[-1])
     (row,) = told["rows"]
     assert told["engine_hit_rate"] == engine_hit_rate
     assert row["hit_rate"] == told["ideal_hit_rate"] == 0.5
@@ -68,6 +68,6 @@ def test_each_form_tells_of_too_few_turnovers():
 )
 def test_bad_options_are_refused(tmp_path, arguments, message):
     (trace := tmp_path / "trace.jsonl").write_text('{"hash_ids": [1]}')
-    result = CliRunner().invoke(main, "bench " + arguments.format(trace))
+    result = CliRunner().invoke(bench, arguments.format(trace))
     assert result.exit_code
     assert message in " ".join(result.output.split())

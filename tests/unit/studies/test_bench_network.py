@@ -13,7 +13,7 @@ import pytest
 from click.testing import CliRunner
 
 from kvlane_tools.bench.lab import UNPRIVILEGED, inside
-from kvlane_tools.command_line.bench import bench
+from tests.studies.command import bench
 from tests.studies.network import impairments
 from tests.studies.network.rows import row_named
 from tests.studies.network.study import BEST_STORE, results_of

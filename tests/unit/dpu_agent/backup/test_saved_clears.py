@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from dpu_agent.backup import saved_clears
 from dpu_agent.backup.repository import Repository
 from dpu_agent.backup.targets import FolderTarget
+from dpu_agent.base.mirrored_file import MirroredFiles
 from dpu_agent.config import AgentConfig, BackupConfig
 from dpu_agent.core.generations import Generations, Record
 from dpu_agent.upkeep.clearing.missed_clears import Gap
@@ -25,10 +26,11 @@ def test_a_silent_target_does_not_hold_up_a_clear(tmp_path, monkeypatch):
         return Repository(FolderTarget(url))
 
     async def clear_and_restore():
-        agent, loop = SimpleNamespace(generations=generations), asyncio.get_running_loop()
+        agent = SimpleNamespace(generations=generations, mirrored=MirroredFiles())
+        loop = asyncio.get_running_loop()
         parts = SimpleNamespace(agent=agent, config=lambda: config, loop=loop)
         saved = saved_clears.SavedClears(parts, SimpleNamespace(gap=Gap()), repository, log_id, "w")
-        saved.note_backups()
+        saved.note_backups(str(tmp_path), "newest")
         try:
             assert "slow to answer" in (await asyncio.to_thread(saved.save_briefly))[0]
         finally:

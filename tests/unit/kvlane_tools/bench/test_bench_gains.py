@@ -23,7 +23,7 @@ def test_every_claim_has_a_row_and_a_name_stays_text(tmp_path):
     line = {"timestamp": 0, "input_length": 1024, "output_length": 1, "hash_ids": [1, 2]}
     (trace := tmp_path / "<b>.jsonl").write_text(f"{json.dumps(line)}\n" * 100)
     (inputs := tmp_path / "inputs.yaml").write_text(
-        "{context_tokens: 300, nodes: 4, dram_usd_per_gb: 1, nvme_usd_per_gb: 0.4375}"
+        "{context_tokens: 300, dram_usd_per_gb: 1, nvme_usd_per_gb: 0.4375}"
     )
     options = [f"--trace={trace}", f"--inputs={inputs}", f"--html={tmp_path / 'gains.html'}"]
     result = CliRunner().invoke(bench, ["gains", "--rounds=1", "--json", *options])

@@ -90,7 +90,7 @@ def test_an_engine_that_does_not_start_is_quoted(serve, tmp_path):
     assert "vLLM does not start; last output: no vllm here" in speed["workload"]
 
 
-@pytest.mark.parametrize(("name", "cause"), [("gains", "name sessions"), ("idle", "gains only")])
+@pytest.mark.parametrize(("name", "cause"), [("gains", "name sessions"), ("ceiling", "No such")])
 def test_only_sessions_is_refused_without_sessions(name, cause):
     result = CliRunner().invoke(bench, [name, "--only-sessions"])
     assert result.exit_code

@@ -154,7 +154,7 @@ def test_the_shown_defaults_set_no_value() -> None:
 def test_the_shown_defaults_keep_the_transports_and_open_no_emulated_nic() -> None:
     config = load_text(AgentConfig, kvlane("config", "show").stdout, "shown")
     assert config.transports() == AgentConfig().transports()
-    assert devices_of(config) == [("tcp", {}), ("emulator", {"link": "pcie"})]
+    assert devices_of(config) == [("tcp", {}), ("shm", {})]
 
 
 def test_the_agent_takes_the_sizes_that_kvlane_size_prints() -> None:
@@ -312,7 +312,7 @@ def test_the_nic_chooses_address_and_mtu_that_nobody_gives() -> None:
 
 @pytest.mark.parametrize("rounds", ["0", "-1"])
 def test_a_benchmark_without_rounds_is_a_usage_error(rounds: str) -> None:
-    result = kvlane("bench", "engine", "--rounds", rounds)
+    result = kvlane("bench", "ceiling", "--rounds", rounds)
     assert result.exit_code == 2
     assert "Usage: kvlane bench" in result.stderr
     assert "--rounds" in result.stderr

@@ -33,7 +33,7 @@ DELETING_NOTHING = {
     "wraps every data key anew before the old master key goes": ["keys rotate-master"],
     "gives up only what other nodes have taken, or else fails": ["cluster drain", "cluster leave"],
     "fences a node, which `cluster keep` undoes": ["cluster forget"],
-    "removes only blocks of its own": ["bench", "codec compare", "replay"],
+    "removes only blocks of its own": ["bench ceiling", "bench gains", "codec compare", "replay"],
     "runs a server or the user's program": ["agent", "emulate", "fabric switch", "run"],
 }
 """The other commands, by the reason why they need not ask."""
