@@ -24,6 +24,7 @@ from typing import Any
 from rich.table import Table
 
 from emulator.ibverbs.libraries import loader_variables
+from host_driver.emulated import agent_environment
 from kvlane.errors import KvlaneError
 from kvlane.kernels.jit.folder import child_environment
 from kvlane_tools.bench.ceiling import instruments, rank
@@ -226,7 +227,7 @@ def _ceiling(path: str, block_bytes: int, row: dict[str, Any]) -> Ceiling:
 
 def metered_environment() -> dict[str, str]:
     """Return the environment of a process that has the meters and the free NIC."""
-    environment = child_environment()
+    environment = agent_environment()
     return environment | loader_variables([instruments.library_path()], environment)
 
 

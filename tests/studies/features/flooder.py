@@ -18,8 +18,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 import host_driver
+from host_driver.emulated import agent_environment
 from kvlane.errors import KvlaneError
-from kvlane.kernels.jit.folder import child_environment
 from kvlane.limits import KEY_BYTES
 from kvlane.namespace import Namespace
 from kvlane_tools.bench.workload import MIB, bench_keys, driver_config, require_moved
@@ -48,7 +48,7 @@ class Flooder:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             bufsize=0,
-            env=child_environment(),
+            env=agent_environment(),
             start_new_session=True,
         )
 

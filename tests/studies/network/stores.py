@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from dpu_agent.security.cluster_key_file import add_key
+from host_driver.emulated import agent_environment
 from kvlane.errors import KvlaneError
 from kvlane.transport.verbs.transports import TCP
 from kvlane_tools.bench.lab import Lab, LabMachine, inside
@@ -213,7 +214,8 @@ class LabSocket(LabStore):
     _port = 5201
 
     def _start(self, setup: StoreSetup) -> None:
-        command = [sys.executable, "-P", "-m", bare_socket.__name__]
+        command = ["env", f"PYTHONPATH={agent_environment()['PYTHONPATH']}"]
+        command += [sys.executable, "-P", "-m", bare_socket.__name__]
         command += [setup.lab.servers[0].ipv4, str(self._port), str(setup.capacity_bytes)]
         command += [setup.tls_directory("agent")]
         self._start_pair(command, self._port, "connect_bare", capacity_bytes=setup.capacity_bytes)

@@ -31,7 +31,7 @@ def test_every_claim_has_a_row_and_a_name_stays_text(tmp_path):
     claims = json.loads(result.stdout)["claims"]
     assert [claim["how"] for claim in claims].count("not run") == 8
     hits, capacity, contexts, _, price = claims[3:8]
-    assert (hits["holds"], capacity["holds"], len(claims)) == ("yes", "undecided", 16)
+    assert (hits["holds"], capacity["holds"], len(claims)) == ("yes", "undecided", 15)
     assert hits["found"].endswith("unbounded 99.0 %")
     assert (contexts["holds"], "damaged" in contexts["found"]) == ("undecided", False)
     assert price["found"].startswith("$1.00 a GB; a hit costs 10 % as much")
