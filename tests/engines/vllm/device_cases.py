@@ -193,7 +193,8 @@ def _single_layers(monkeypatch):
 @pytest.mark.parametrize("batch_blocks", [0.5, 1, 3, 8])
 @pytest.mark.parametrize("shapes", SHAPES.values(), ids=SHAPES)
 def test_blocks_have_arrived_when_their_load_is_reported(shapes, batch_blocks, by_layer):
-    assert round_trip_is_right(shapes, batch_blocks=batch_blocks, by_layer=by_layer)
+    sizes = {"blocks": 3 * LOAD_BUFFERS, "batch_blocks": batch_blocks}
+    assert round_trip_is_right(shapes, **sizes, by_layer=by_layer)
     assert COUNTS.calls[0] == 0
 
 
@@ -250,8 +251,9 @@ def test_a_batch_is_one_call_that_overlaps_with_the_network(shapes, is_dma):
         expected = (0, 16 * len(shapes), 0) if is_dma else (16, 16, 0)
         assert (COUNTS.kernels, COUNTS.transfers, COUNTS.pageable_transfers) == expected
         assert not is_dma or device_copies.queue_of(rank.cache.device).cuda.copies == 16
-        # A save's copy runs one batch ahead of its STORE.
-        assert in_flight == [0, 0, 1, 1, 1, 1, 1, 0]
+        # A save's copy runs one batch ahead of its STORE. The link's pace decides a load's depth.
+        assert in_flight[:4] == [0, 0, 1, 1]
+        assert [*map(bool, in_flight[4:])] == [True, True, True, False]
 
 
 @pytest.mark.parametrize("by_layer", [False, True])
@@ -371,7 +373,7 @@ def test_a_missing_wait_for_a_buffer_is_noticed(monkeypatch, caller, by_layer):
     monkeypatch.setattr(Buffer, "wait", unless_called_by)
     # The threads that test for NaN would run the copies.
     monkeypatch.setattr(row_tests.RowTests, "begin", lambda _, copied, *__: copied)
-    assert not round_trip_is_right(batch_blocks=1, by_layer=by_layer)
+    assert not round_trip_is_right(blocks=3 * LOAD_BUFFERS, batch_blocks=1, by_layer=by_layer)
 
 
 @pytest.mark.usefixtures("_single_layers")
