@@ -1,7 +1,7 @@
 """The nodes that miss a clear, as the others treat them.
 
 The record of clears names them, and each gossips up to which of these entries it has caught up.
-Until then it may have cleared blocks, so no member fetches blocks of those names from it.
+Until then it may have cleared blocks, so no other node fetches blocks of those names from it.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class AbsentNodes:
         """Their time is on the clock of stamps, which may lead the wall's."""
         stamp_ms, entries = self._clock.read() // MS + 1, dict[str, int]()
         for node in (self._roster.members[each] for each in self._absent(unreached)):
-            # A member from the list on disk has no flags, and so tells no release.
+            # A node from the list on disk has no flags, and so tells no release.
             is_earlier = node.member.learns_deletions and not node.member.clears_digest
             entries |= dict.fromkeys(taken.texts(Absent(node.identity, is_earlier)), stamp_ms)
         return entries
