@@ -186,7 +186,7 @@ cluster-soak: setup ## Inject faults into simulated clusters and a real one (roo
 	$(BIN)/python -m tests.soak.cluster faults $(if $(TRACE),--trace '$(TRACE)') $(ARGS)
 	$(BIN)/python -m tests.soak.cluster repair
 
-copies-soak: setup ## Destroy and partition members with copies, and scale a cluster (root); TRACE=file
+copies-soak: setup ## Destroy and partition nodes with replicas, and scale a cluster (root); TRACE=file
 	$(BIN)/python -m tests.soak.copies destroy $(if $(TRACE),--trace '$(TRACE)')
 	$(BIN)/python -m tests.soak.copies destroy --without-etcd $(if $(TRACE),--trace '$(TRACE)')
 	$(BIN)/python -m tests.soak.copies partitions

@@ -59,7 +59,7 @@ class ClusterConfig:
     network: str = setting(
         "lan", "The set of timers for gossip and failure detection.", choices=TIMINGS
     )
-    zone: str = setting("", "A rack or site. Copies go to other zones, and reads to the same.")
+    zone: str = setting("", "A rack or site. Replicas go to other zones, and reads to the same.")
     device_options: Mapping[str, object] = setting(
         {},
         "Options of the NIC between nodes, which take the agent's transports. Empty: "
@@ -107,7 +107,7 @@ class ClusterConfig:
     )
     machine: str = setting(
         "",
-        "The name of this node's machine. Copies go to other machines; empty: found by itself.",
+        "The name of this node's machine. Replicas go to other machines; empty: found by itself.",
         rule="Name it on all nodes of a machine or on none, and if virtual machines share a host.",
     )
 

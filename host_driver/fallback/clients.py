@@ -112,7 +112,7 @@ def _supervised(asked: Attachment, fallback: object) -> Supervisor:
     timeout_ms = int(_AGENTS_PART * config.operation_timeout_ms) - on_pcie * _FROZEN_COPY_MS
     if timeout_ms < 1:
         raise ConfigError(
-            "operation_timeout_ms leaves the agent no time; on pcie, pass 3000 or more"
+            "operation_timeout_ms leaves the agent no time; on shm, pass 3000 or more"
         )
     memory = LastingMemory(config.staging_bytes if on_pcie else None)
     return Supervisor(asked, fallback or FallbackConfig(), memory, timeout_ms)

@@ -96,4 +96,4 @@ class LastingMemory:
         """Refuse a buffer that a session would register because it exceeds the staging."""
         most_bytes = self._only_staging_bytes
         if most_bytes is not None and blocks.lengths.max(initial=0) > most_bytes:
-            raise ConfigError("with a fallback on pcie, a buffer must fit staging_bytes; raise it")
+            raise ConfigError("with a fallback on shm, a buffer must fit staging_bytes; raise it")

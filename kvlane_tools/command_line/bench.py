@@ -36,7 +36,14 @@ def say(text: str) -> None:
     click.echo(text, err=True)
 
 
-@click.group()
+class _Benchmarks(click.Group):
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        if cmd_name not in self.commands and not ctx.resilient_parsing:
+            ctx.fail(f"No such benchmark {cmd_name!r}; in a clone, make bench runs the studies.")
+        return self.commands.get(cmd_name)
+
+
+@click.group(cls=_Benchmarks)
 def bench() -> None:
     """Measure kvlane on your own system.
 

@@ -7,6 +7,6 @@ from tests.studies.command import bench
 
 if __name__ == "__main__":
     if sys.argv[1:2] in (["gains"], ["ceiling"]):
-        main(["bench", *sys.argv[1:]])
+        main(["bench", *sys.argv[1:]], prog_name="kvlane")
     else:
         bench(prog_name="make bench")

@@ -63,12 +63,12 @@ statefulSet:
   replicas:
   # A Secret with cluster.keys, from `kvlane cluster keygen`.
   keySecret: ""
-  # The size of each member's volume, such as 200Gi. Keep config.nvme.capacity_bytes below it.
+  # The size of each node's volume, such as 200Gi. Keep config.nvme.capacity_bytes below it.
   storage: ""
   storageClassName: ""
-  # The time that a leaving member gets: its blocks' bytes / cluster.shared.handover_bytes_per_s.
+  # The time that a leaving node gets: its blocks' bytes / cluster.shared.handover_bytes_per_s.
   leaveSeconds: 3600
-  # KEDA follows the recommended number of members.
+  # KEDA follows the recommended number of nodes.
   autoscaling:
     enabled: false
     minReplicas: 2

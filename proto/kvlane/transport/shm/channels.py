@@ -112,7 +112,7 @@ def _start(
             records[0].helpers = index + 1
     except (OSError, RuntimeError) as error:
         began = len(threads) + 1
-        _log.warning("the pcie link copies with %d of %d channels: %s", began, count, error)
+        _log.warning("the shm transport copies with %d of %d channels: %s", began, count, error)
     return 0
 
 

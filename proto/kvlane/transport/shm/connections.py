@@ -90,8 +90,8 @@ class Connections:
         """Send CONNECT to the peer; attach if its CONNECT has arrived."""
         if not is_local(remote.gid):
             raise VerbsError(
-                f"the peer's GID {remote.gid.hex()} is not a pcie address: both ends need "
-                f"link: pcie"
+                f"the peer's GID {remote.gid.hex()} is not an address of shm: both ends need that "
+                f"transport, or link: pcie"
             )
         self.attend()
         if qp.other_users_gid == remote.gid:

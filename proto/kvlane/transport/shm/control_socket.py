@@ -106,7 +106,7 @@ class Backlogs:
             queue = self._queues[gid] = _Queue(now_ns + FIRST_DELAY_NS)
         if len(queue.parcels) >= MAX_WAITING_MESSAGES:
             raise CapacityError(
-                f"the pcie device with GID {gid.hex()} does not read its messages, and "
+                f"the shm device with GID {gid.hex()} does not read its messages, and "
                 f"{MAX_WAITING_MESSAGES} wait for it: its process is stopped, or does not drive it"
             )
         queue.parcels.append(parcel)
@@ -248,8 +248,8 @@ class ControlSocket:
             if error.errno in _FULL:
                 return False
             raise VerbsError(
-                f"no pcie device with GID {gid.hex()} on this host ({error.strerror}): both ends "
-                f"need link: pcie, {self._place.requirement}"
+                f"no shm device with GID {gid.hex()} on this host ({error.strerror}): both ends "
+                f"need shm, {self._place.requirement}"
             ) from error
         return True
 
@@ -282,7 +282,7 @@ class ControlSocket:
         self.dropped += 1
         if self.dropped == 1:
             _log.warning(
-                "process %d sent a datagram that is not a pcie message of this version, or not "
+                "process %d sent a datagram that is not an shm message of this version, or not "
                 "from a trusted device; further ones are only counted (messages_dropped)",
                 pid,
             )

@@ -185,7 +185,7 @@ class ShmDevice:
         self._is_closing = False
         self._released = False
         self.gid = self._connections.gid
-        self.name = f"emulated PCIe of this host, GID {self.gid.hex()}"
+        self.name = f"shared memory of this machine, GID {self.gid.hex()}"
         self.calls = verb_calls(kernels, self.state.address, Address(self._context.wanted))
         guard(self)
 

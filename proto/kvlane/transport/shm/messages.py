@@ -57,7 +57,7 @@ REFUSAL_TEXTS = {
     "none left; raise its limit (ulimit -n)",
     Refusal.NO_CAPACITY: "a limit of the receiving device or process is reached; its log has the "
     "details",
-    Refusal.BAD_MEMORY: "the memory that was sent is not that of a pcie device of this version",
+    Refusal.BAD_MEMORY: "the memory that was sent is not that of an shm device of this version",
     Refusal.UNSEEN: "the sending process is in a PID namespace that the receiving one cannot see, "
     "and Linux is older than 6.5; share the PID namespace",
     Refusal.GIVEN_UP: "earlier queue pairs of the two devices were given up; close them first",
@@ -112,7 +112,7 @@ def new_sender_name(gid: bytes) -> bytes:
 
 
 def is_local(gid: bytes) -> bool:
-    """Whether a GID belongs to a pcie device."""
+    """Whether a GID belongs to an shm device."""
     return len(gid) == 16 and gid.startswith(SHM_GID_PREFIX)
 
 
@@ -126,7 +126,7 @@ class SenderName(NamedTuple):
 
 
 def read_sender_name(address: str | bytes | None) -> SenderName | None:
-    """Parse a sender's socket name; return ``None`` if it names no pcie device."""
+    """Parse a sender's socket name; return ``None`` if it names no shm device."""
     # Python gives a path as text, and an abstract name as bytes that begin with NUL.
     is_path = isinstance(address, str)
     name = os.fsencode(address or b"")

@@ -32,9 +32,9 @@ FAULT_TEXTS = {
     Fault.NOT_CONNECTED: "the queue pair is not connected: connect it before posting",
     Fault.OVERRUN: "completion queue overrun: it is too small for what was posted",
     Fault.CALLBACK: "the link or an observer of the NIC failed",
-    Fault.BAD_OPCODE: "the pcie link carries SEND, RDMA_WRITE and RDMA_READ only",
+    Fault.BAD_OPCODE: "the shm transport carries SEND, RDMA_WRITE and RDMA_READ only",
     Fault.BAD_LENGTH: "the length is negative or above max_message_bytes",
-    Fault.INLINE: "the pcie link has no inline data: post from registered memory",
+    Fault.INLINE: "the shm transport has no inline data: post from registered memory",
 }
 
 

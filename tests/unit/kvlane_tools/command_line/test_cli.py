@@ -310,6 +310,10 @@ def test_the_nic_chooses_address_and_mtu_that_nobody_gives() -> None:
     assert options["mtu_bytes"] == 0
 
 
+def test_an_unknown_benchmark_points_to_the_studies() -> None:
+    assert "make bench" in kvlane("bench", "latency").stderr
+
+
 @pytest.mark.parametrize("rounds", ["0", "-1"])
 def test_a_benchmark_without_rounds_is_a_usage_error(rounds: str) -> None:
     result = kvlane("bench", "ceiling", "--rounds", rounds)

@@ -307,7 +307,7 @@ def test_a_gid_of_nobody_is_an_error_at_once(ends: tuple[End, End]) -> None:
     gone = ControlSocket()
     gone.close()
     ends[0].open_qp()
-    with pytest.raises(VerbsError, match="no pcie device"):
+    with pytest.raises(VerbsError, match="no shm device"):
         ends[0].connect(0, QpEndpoint(gone.gid, 4791, 4097, 0, 4096))
 
 

@@ -58,7 +58,7 @@ def test_a_message_names_its_sender(control: ControlSocket) -> None:
     (received,) = control.receive(8)
     assert (received.gid, received.pid, received.message.first) == (other.gid, os.getpid(), 7)
     other.close()
-    with pytest.raises(VerbsError, match="no pcie device"):
+    with pytest.raises(VerbsError, match="no shm device"):
         control.send(other.gid, Message(MessageKind.UNMAP, 7))
 
 
