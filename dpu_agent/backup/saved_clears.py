@@ -17,11 +17,11 @@ from hashlib import sha256
 from dpu_agent.backup.repository import Repository
 from dpu_agent.backup.targets import BackupTarget
 from dpu_agent.base.mirrored_file import MAX_FILE_BYTES, FileFormat, MirroredFile
+from dpu_agent.config import AgentConfig
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.tiers.ssd.nvme import readable_directories
 from dpu_agent.upkeep.clearing.missed_clears import MissedClears
 from kvlane.errors import KvlaneError, StorageFormatError
-from kvlane.limits import MAX_CLEARED_NAMES
 
 CLEARS = "clears"
 _NAME = re.compile(r"(?P<log>[0-9a-f]{32})(\.(?P<until_ms>[0-9]{1,20})\.\w+)?")
@@ -31,6 +31,12 @@ _LOOK_EVERY_S, _RETRY_S = 0.5, 5.0
 _CLEAR_WAITS_S = 2.0
 _GROWTH_BYTES = 4 << 20
 """An object may grow between its listing and its read."""
+
+
+def used_target_file(config: AgentConfig) -> MirroredFile[str]:
+    """Return the file that names the target with backups. Directories of 0.4.0 lack it."""
+    folders = readable_directories(config.nvme).split(":")
+    return MirroredFile(_USED, folders, lambda saved: str(saved["target"]))
 
 
 class SavedClears:
@@ -49,15 +55,13 @@ class SavedClears:
         self._turn = asyncio.Lock()
         self._saved: tuple[str, Mapping[str, int], str] = "", {}, ""
         self._newest = ""
-        folders = readable_directories(parts.config().nvme).split(":")
-        self._used_file = MirroredFile(_USED, folders, lambda saved: str(saved["target"]))
+        self._used_file = used_target_file(parts.config())
         parts.agent.mirrored.each.append(self._used_file)
-        self._used = parts.config().backup.target
-        """The target that has had backups. Another empty one is new, and no clear concerns it."""
+        self._used = parts.config().backup.target if self._used_file.paths else ""
+        """The target that may have backups. Another empty one is new, and no clear concerns it."""
         with suppress(StorageFormatError):
-            self._used = max(self._used_file.read(), default="")
-        if self._used:
-            self._used_file.write({"target": self._used})
+            self._used = max(self._used_file.read(), default=self._used)
+        self._used_file.write({"target": self._used})
         self.failure = ""
         """The cause for which the target lacks a clear."""
 
@@ -126,9 +130,6 @@ class SavedClears:
                         generations.add(_read(target, name, nbytes))
                     except StorageFormatError as error:
                         damage = str(error)
-        ends_ms = generations.record.removals.values()
-        if len(ends_ms) >= MAX_CLEARED_NAMES and min(ends_ms) > backup_ms:
-            return "the backup is older than the record of clears, so cleared blocks may be back"
         return damage
 
 

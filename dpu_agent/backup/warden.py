@@ -19,7 +19,7 @@ from dpu_agent.backup.own_backups import OwnBackups, is_due
 from dpu_agent.backup.parts import BackupParts
 from dpu_agent.backup.repository import SPARED, SUCCEEDED, VERIFIED, Repository, made_ms
 from dpu_agent.backup.restore import restore
-from dpu_agent.backup.saved_clears import SavedClears
+from dpu_agent.backup.saved_clears import SavedClears, used_target_file
 from dpu_agent.backup.sparing_duty import SparingDuty
 from dpu_agent.backup.targets import ImpatientTarget, open_target
 from dpu_agent.base.durable_files import sync_directory, write_durably
@@ -32,6 +32,7 @@ from dpu_agent.upkeep.clearing.missed_clears import MissedClears
 from kvlane.control.conversations import require_name
 from kvlane.control.v1.durability_pb2 import RunTaskRequest, TaskOutcome
 from kvlane.errors import ConfigError, KvlaneError, StorageError, StorageFormatError, cause_in
+from kvlane.limits import MAX_CLEARED_NAMES
 
 _LOOK_EVERY_S, _MOST_TOLD = 60, 8
 _LOG_ID_BYTES = 16
@@ -40,6 +41,7 @@ UNRESTORED = "unrestored"
 _UNDOES = "Blocks and conversations that were deleted after this backup are back."
 _UNDOES_ALONE = "The clears after this backup are repeated next; all else that was deleted is back."
 _UNDOES_NOTHING = "The cluster's deletions and clears after this backup are repeated next."
+_TOO_OLD = "the backup is older than the record of clears, so only its held blocks are restored"
 _log = logging.getLogger(__name__)
 
 
@@ -58,11 +60,12 @@ def will_restore(config: AgentConfig) -> bool:
 
 
 def mark_if_new(config: AgentConfig) -> None:
-    """Mark new directories for ``backup.restore_from``. Call it before the log is opened."""
+    """Mark new directories as without backups, and for a restore. Call it before the log opens."""
     paths = _directories(config)
     with suppress(OSError):  # opening the log tells of an unusable directory
-        if config.backup.restore_from and _are_new(paths):
-            for path in paths:
+        if _are_new(paths):
+            used_target_file(config).write({"target": ""})
+            for path in paths if config.backup.restore_from else ():
                 write_durably(path / UNRESTORED, "")
 
 
@@ -134,6 +137,7 @@ class Warden:
                     self.parts.keeper.ledger.catalogue.note_restore()
                 if not outcome.is_flawed:
                     self._flaws["blocks_discarded"] = self._flaws["restore_incomplete"] = ""
+                    self._missed.has_cleared_all = False
             return outcome
 
         def prune(at: Repository, told: Advance) -> TaskOutcome:
@@ -217,6 +221,8 @@ class Warden:
     def causes(self) -> dict[str, str]:
         """Return the present conditions."""
         causes = {name: cause for name, cause in self._flaws.copy().items() if cause}
+        if self._missed.has_cleared_all:
+            causes["restore_incomplete"] = _TOO_OLD
         if self.parts.config().backup.target:
             causes |= self._own.causes()
             if failures := [*filter(None, [*self._failures.values(), self.clears.failure])]:
@@ -326,10 +332,17 @@ class Warden:
             has_blocks = any(store.stats().blocks for store in self.parts.tiers.ports[0].stores)
             # Nor one that is newer than a clear, and still has its blocks.
             is_fit = has_blocks and not self._missed.are_awaited
-            if is_fit and is_due(self._own.age_ms, config.every_s):
+            if is_fit and self._is_backup_due(config):
                 with suppress(KvlaneError):  # the task has logged it, and it is a condition
                     await self._back_up(config)
             await asyncio.sleep(min(config.every_s or _LOOK_EVERY_S, _LOOK_EVERY_S))
+
+    def _is_backup_due(self, config: BackupConfig) -> bool:
+        """The record of clears is bounded, and a restore needs it to reach back to the backup."""
+        since_ms = self.parts.environment.wall_ms() - (self._own.age_ms or 0)
+        ends_ms = self.parts.agent.generations.record.removals.values()
+        is_early = 2 * sum(each > since_ms for each in ends_ms) >= MAX_CLEARED_NAMES
+        return is_due(None if is_early else self._own.age_ms, config.every_s)
 
     async def _back_up(self, config: BackupConfig) -> None:
         async def run(task: str, backup: str = "") -> TaskOutcome:

@@ -343,8 +343,8 @@ CONDITIONS: Mapping[str, Condition] = {
         remedy="check the clock, and run `kvlane backup create`",
     ),
     "restore_incomplete": Condition(
-        begins="`backup.restore_from` has met damage, lacked data keys, or reported "
-        "`outdated_values` or `skipped_conversations`",
+        begins="`backup.restore_from` has met damage or a backup that is older than the record of "
+        "clears, lacked data keys, or reported `outdated_values` or `skipped_conversations`",
         meanwhile="the agent serves all that was sound",
         remedy="`kvlane backup restore` gives the remedy; or accept the loss and restart the agent",
     ),

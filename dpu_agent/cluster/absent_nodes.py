@@ -65,8 +65,7 @@ class AbsentNodes:
         """Their time is on the clock of stamps, which may lead the wall's."""
         stamp_ms, entries = self._clock.read() // MS + 1, dict[str, int]()
         for node in (self._roster.members[each] for each in self._absent(unreached)):
-            # A node from the list on disk has no flags, and so tells no release.
-            is_earlier = node.member.learns_deletions and not node.member.clears_digest
+            is_earlier = not node.member.clears_digest
             entries |= dict.fromkeys(taken.texts(Absent(node.identity, is_earlier)), stamp_ms)
         return entries
 

@@ -246,7 +246,7 @@ class BackupConfig:
     )
     every_s: int = setting(
         0,
-        "Time between two backups; 0 makes them only on command.",
+        "Longest time between two backups; 0 makes them only on command.",
         unit="seconds",
         minimum=0,
         maximum=(1 << 32) - 1,

@@ -93,6 +93,10 @@ class Record(NamedTuple):
         """The last generation."""
         return max(self.by_name.values(), default=0)
 
+    def may_lack_removals_since(self, time_ms: int) -> bool:
+        """Return whether newer removals may have displaced some that ended after a time."""
+        return len(self.removals) >= MAX_CLEARED_NAMES and min(self.removals.values()) >= time_ms
+
     def merged(self, other: Record) -> Record:
         """Return the record that has the clears of both."""
         both = _highest_of(self.by_name, other.by_name)

@@ -21,7 +21,15 @@ from dpu_agent.segments.requests import Advance
 from dpu_agent.tiers.ssd.nvme import readable_directories
 from dpu_agent.upkeep.clearing.finding import blocks_in
 from dpu_agent.upkeep.clearing.removal import Removal
-from dpu_agent.upkeep.clearing.scope import Miss, Taken, is_miss, joined, misses_in, parse_removal
+from dpu_agent.upkeep.clearing.scope import (
+    Miss,
+    Scope,
+    Taken,
+    is_miss,
+    joined,
+    misses_in,
+    parse_removal,
+)
 from kvlane.control.v1.durability_pb2 import TaskOutcome
 from kvlane.errors import StorageFormatError
 from kvlane.limits import MAX_CLEARED_NAMES
@@ -59,6 +67,8 @@ class MissedClears:
         self.gap, self.once_persistent = Gap(), KeySet()
         self.run_here: set[str] = set()
         """The removals that this node has run since it came to owe them."""
+        self.has_cleared_all = False
+        """Whether the restored backup was older than the record."""
         try:
             self.gap = max(self._file.read(), default=self.gap, key=_progress_of)
         except StorageFormatError as error:
@@ -79,12 +89,13 @@ class MissedClears:
     async def repeat(self, *, will_serve: bool = False) -> None:
         """Repeat or owe the record's clears after the backup, or raise a ``KvlaneError``."""
         async with self._turn:
-            while self.gap.backup_ms and (missed := self._next_after_backup()):
-                text, end_ms = missed
-                taken = parse_removal(text)
+            while self.gap.backup_ms and (missed := self._after_backup()):
                 if self.are_awaited:
-                    await self._run(taken)
-                await self._note([text], () if self.are_awaited else taken.as_of(end_ms).texts())
+                    await self._run_after_backup(missed)
+                    await self._note(missed, ())
+                else:
+                    owed = (parse_removal(text).as_of(end_ms) for text, end_ms in missed.items())
+                    await self._note(missed, [text for each in owed for text in each.texts()])
             if will_serve and self.are_awaited:
                 await self._save(self.gap._replace(serving_ms=self._parts.environment.wall_ms()))
 
@@ -125,10 +136,19 @@ class MissedClears:
                 self.gap._replace(owed=tuple(e for e in self.gap.owed if e not in run))
             )
 
-    def _next_after_backup(self) -> tuple[str, int] | None:
+    def _after_backup(self) -> dict[str, int]:
         gap, removals = self.gap, self._parts.agent.generations.record.removals
         left = (e for e in removals.keys() - gap.repeated if gap.has(removals[e]))
-        return min(((e, removals[e]) for e in left if not is_miss(e)), default=None)
+        return {e: removals[e] for e in sorted(left) if not is_miss(e)}
+
+    async def _run_after_backup(self, texts: Collection[str]) -> None:
+        """A clear that the record has lost may have taken anything. The backup keeps the blocks."""
+        if self._parts.agent.generations.record.may_lack_removals_since(self.gap.backup_ms):
+            await self._run(Taken(Scope(""), all_persistent=True))
+            self.has_cleared_all = True
+        else:
+            for taken in joined(map(parse_removal, texts)):
+                await self._run(taken)
 
     async def _run(self, taken: Taken) -> None:
         work = partial(self._remove, taken)

@@ -30,7 +30,10 @@ class Absent(NamedTuple):
 
     identity: int
     is_earlier: bool
-    """It has release 0.4.0, which hands out the cleared blocks until its upgrade."""
+    """It has release 0.4.0, which hands out the cleared blocks until its upgrade, or may have it.
+
+    The list of members on disk tells no release.
+    """
 
 
 class Taken(NamedTuple):

@@ -247,11 +247,14 @@ def test_a_clear_ends_without_its_target_and_is_saved_later(tmp_path, has_mount_
         wait_until(lambda: "clears/" in control.stats().conditions["restore_incomplete"])
 
 
-def test_a_start_on_a_bare_mount_point_tells_of_a_clear_that_is_not_saved(tmp_path):
+@pytest.mark.parametrize("is_upgrade", [False, True])
+def test_a_start_on_a_bare_mount_point_tells_of_a_clear_that_is_not_saved(tmp_path, is_upgrade):
     options = *files_at(tmp_path / "old"), target_in(target := tmp_path / "target")
     with running(*options) as agent:
         fill(agent)
         run(agent, "backup create")
+    if is_upgrade:
+        (tmp_path / "old/backup-target.json").unlink()
     target.rename(tmp_path / "unmounted")
     target.mkdir()
     with running(*options) as agent, closing(ControlClient(agent.control, 60_000)) as control:
@@ -263,20 +266,72 @@ def test_a_start_on_a_bare_mount_point_tells_of_a_clear_that_is_not_saved(tmp_pa
         assert not any(counts(agent))
 
 
-def test_a_backup_that_the_record_does_not_reach_is_a_condition(tmp_path):
+def clear_others(agent, count):
+    names = [f"other/{number}" for number in range(count)]
+    with closing(ControlClient(agent.control, 60_000)) as control:
+        outcome_of(control.run_task(request_for("clear namespaces", namespaces=names)), None)
+
+
+def conditions_of(agent):
+    with closing(ControlClient(agent.control, 60_000)) as control:
+        return control.stats().conditions
+
+
+@pytest.mark.parametrize("has_files", [True, False])
+def test_a_backup_that_is_older_than_the_record_is_restored_only_on_command(tmp_path, has_files):
     with running(*files_at(tmp_path / "old"), target_in(target := tmp_path / "target")) as agent:
+        with host(agent, NAMES[0]) as dpu:
+            (chat := dpu.conversation("held")).hold(3600)
+            said = say(chat, 0, 21)
+        back_up_and_clear(agent)
+        clear_others(agent, MAX_CLEARED_NAMES)
+        backup = run(agent, "backup list")["backups"][0]["id"]
+    with running(*(files_at(tmp_path / "new") if has_files else ()), *both(target)) as agent:
+        assert not any(counts(agent))
+        with host(agent, NAMES[0]) as dpu:
+            assert heard(dpu.conversation("held")) == said
+        wait_until(lambda: "older than" in conditions_of(agent).get("restore_incomplete", ""))
+        run(agent, "backup create")
+        run(agent, "backup prune --keep=1")
+        run(agent, f"backup restore {backup}")
+        assert counts(agent) == [len(CACHE) + len(KEPT)] * len(NAMES)
+        wait_until(lambda: "restore_incomplete" not in conditions_of(agent))
+
+
+def test_a_backup_that_is_older_than_the_clusters_record_costs_other_nodes_nothing(tmp_path):
+    with clusters.cluster_of(0, clusters.shared(copies=1)) as cluster:
+        other, options = lose_a_cleared_node(cluster, tmp_path)
+        run(other, "clear --yes --persistent")
+        clear_others(other, MAX_CLEARED_NAMES)
+        PLAIN.store(other, "bank", [20])
+        new = cluster.add(*options)
+        assert not any(counts(new))
+        assert PLAIN.count(new, "bank", [20])
+        wait_until(lambda: "older than" in conditions_of(new).get("restore_incomplete", ""))
+
+
+def test_thousands_of_later_clears_take_only_their_blocks(tmp_path):
+    with running(*files_at(tmp_path / "old"), target_in(target := tmp_path / "target")) as agent:
+        back_up_and_clear(agent)
+        clear_others(agent, MAX_CLEARED_NAMES - len(CLEARS) - 1)
+    with running(*both(target)) as agent:
+        assert counts(agent) == LEFT
+        assert "restore_incomplete" not in conditions_of(agent)
+
+
+def test_a_scheduled_backup_comes_before_the_record_is_full(tmp_path):
+    options = *files_at(tmp_path / "files"), target_in(tmp_path / "target")
+    with running(*options) as agent:
         fill(agent)
         run(agent, "backup create")
-        names = [f"other/{number}" for number in range(MAX_CLEARED_NAMES)]
-        with closing(ControlClient(agent.control, 60_000)) as control:
-            outcome_of(control.run_task(request_for("clear namespaces", namespaces=names)), None)
-    with running(*both(target)) as agent, closing(ControlClient(agent.control, 60_000)) as control:
-        wait_until(lambda: "older than" in control.stats().conditions.get("restore_incomplete", ""))
+        clear_others(agent, MAX_CLEARED_NAMES // 2)
+    with running(*options, "--set=backup.every_s=86400") as agent:
+        wait_until(lambda: len(run(agent, "backup list")["backups"]) == 2)
 
 
 def test_a_clear_before_the_first_backup_is_no_trouble(tmp_path):
-    with running(*files_at(tmp_path / "files"), target_in(tmp_path / "target")) as agent:
-        fill(agent)
-        assert not run(agent, "clear --yes --persistent").get("notes")
-        with closing(ControlClient(agent.control, 60_000)) as control:
-            assert "backup_failed" not in control.stats().conditions
+    for _ in ("start", "restart"):
+        with running(*files_at(tmp_path / "files"), target_in(tmp_path / "target")) as agent:
+            fill(agent)
+            assert not run(agent, "clear --yes --persistent").get("notes")
+            assert "backup_failed" not in conditions_of(agent)
