@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
 from collections.abc import (
     AsyncGenerator,
     Awaitable,
@@ -39,13 +38,13 @@ from dpu_agent.base.supervisor import Supervisor
 from dpu_agent.base.tenant_names import UnmatchedEntries
 from dpu_agent.cache.policy.base import ANYBODY
 from dpu_agent.config import DEFAULT_SPIN_US, AgentConfig, SessionsConfig
-from dpu_agent.core import part_figures as parts
 from dpu_agent.core.generations import Generations
 from dpu_agent.core.lane import Lane
 from dpu_agent.core.lanes import LaneParts, Lanes
 from dpu_agent.core.load_meter import LoadMeter
 from dpu_agent.core.nic_ports import NicPorts, Readings
 from dpu_agent.core.replicas import Replicas
+from dpu_agent.core.reports import Reports
 from dpu_agent.core.session_flows import SessionFacts, SessionFlows
 from dpu_agent.core.session_lanes import SessionLanes
 from dpu_agent.core.session_transports import SessionTransports
@@ -60,13 +59,9 @@ from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.opening import Offload
 from dpu_agent.offload.pipelines import Pipeline
 from dpu_agent.security.guard import ANONYMOUS, Guard
-from dpu_agent.telemetry.metrics.core_counters import CORE_COUNTERS
-from dpu_agent.telemetry.metrics.figures import AgentFigures, Details, StoreFigures
-from dpu_agent.tenants.table import Tenants
-from dpu_agent.tenants.traffic import TenantRows, traffic_of
+from dpu_agent.tenants.traffic import TenantRows
 from dpu_agent.tiers.lower_tiers import LowerTiers
 from kvlane.base.seams import Clock
-from kvlane.base.system.peers import Peer
 from kvlane.capsule import KeyArray
 from kvlane.codecs.cache_layout import CacheLayout
 from kvlane.errors import PermissionDeniedError, SessionNotFoundError, VerbsError
@@ -117,22 +112,18 @@ class Agent:
         self.guard, self._fairness = guard or Guard(), fairness
         self._offload = offload or Offload(OffloadConfig())
         self.accelerators = self._offload.accelerators
-        self._store, self._stores = ports[0].store, ports[0].stores
         self._limits = limits
         self.boot_id = boot_id
         self._devices = [blocks.pool.device for blocks in ports]
         self.max_queue_depth = limits.max_queue_depth
-        self.max_block_bytes = self._store.block_bytes
-        self._clock = clock
-        self._started_at = clock()
+        self.max_block_bytes = ports[0].store.block_bytes
         self._loop = asyncio.get_running_loop()
         # A session id is 31 bits of the boot id and a 32-bit count, so it fits a signed word.
         id_base = int.from_bytes(boot_id[:4], "big") >> 1 << 32
         self._table = SessionTable(max_sessions=limits.most_sessions(), id_base=id_base)
         self._graces: dict[int, asyncio.TimerHandle] = {}
         self._background: set[asyncio.Task[None]] = set()
-        self._tenants, self._tenant_table = TenantRows(), Tenants({})
-        self._refusals, self._drops = Refusals("sessions_refused"), Counter[str]()
+        self._tenants, self._refusals = TenantRows(), Refusals("sessions_refused")
         files = lower.nvme if lower else None
         self.supervisor = supervisor or Supervisor()
         self.conditions = Conditions(files.health if files else None, self.supervisor)
@@ -151,8 +142,6 @@ class Agent:
         if files is not None:
             self.mirrored.each.append(files.discards.file)
         self.conditions.sources += self._refusals.causes, self.mirrored.causes
-        self.status_sources: list[Callable[[AgentStats], Awaitable[None]]] = []
-        """The features, each of which adds its figures to a status."""
         self.await_admission: Callable[[], Awaitable[None]] = _admit_at_once
         """The gate of all hosts. A member's raises while it withholds its blocks."""
         self._await_keys: Callable[[str], Awaitable[None]] | None = None
@@ -177,7 +166,23 @@ class Agent:
         )
         self.transports = SessionTransports(self.lanes.each, self.nic_ports, self.guard.sessions)
         self.conditions.sources += self.nic_ports.causes, self.transports.causes
-        self.load = LoadMeter(self.lanes.each, self._stores, files, self._table.__len__)
+        self.load = LoadMeter(self.lanes.each, ports[0].stores, files, self._table.__len__)
+        self.reports = Reports(
+            boot_id=boot_id,
+            device_name=lambda: self.device_name,
+            clock=clock,
+            blocks=ports[0],
+            lower=lower,
+            lanes=self.lanes,
+            load=self.load,
+            sessions=self._table,
+            transports=self.transports,
+            refusals=self._refusals,
+            rows=self._tenants,
+            guard=self.guard,
+            fairness=fairness,
+            conditions=self.conditions,
+        )
 
     @property
     def device_name(self) -> str:
@@ -330,7 +335,7 @@ class Agent:
 
     def watch_entries(self, config: AgentConfig) -> None:
         """Show the settings' tenants, and name those that no session has matched."""
-        self._tenant_table = config.tenant_table()
+        self.reports.tenants = config.tenant_table()
         namespaces = (namespace.name for namespace, _ in self._table.namespaces())
         self._unmatched.watch(config.tenants, namespaces)
 
@@ -345,7 +350,7 @@ class Agent:
         if self._lower is not None and self._lower.nvme is not None:
             self._lower.nvme.write_out_ms = config.nvme.write_out_ms
         if self._fairness is not None:
-            self._fairness.change(config.fairness, self._tenant_table.quotas)
+            self._fairness.change(config.fairness, self.reports.tenants.quotas)
         await self.apply_policy()
 
     async def close_session(self, session_id: int, reason: str) -> None:
@@ -380,7 +385,7 @@ class Agent:
     def count_drops(self, session_id: int, drops: Mapping[str, int]) -> None:
         """Count an engine's drops; see ``AgentCore.count_drops``."""
         self._table.get(session_id)
-        self._drops.update(drops)
+        self.reports.drops.update(drops)
 
     def count_tokens(self, session_id: int, tokens: int) -> None:
         """Count a host's saved tokens; see ``AgentCore.count_tokens``."""
@@ -419,77 +424,8 @@ class Agent:
         return sum(each in self._table and bool(self._table.get(each).watchers) for each in chosen)
 
     async def stats(self) -> AgentStats:
-        """Return the statistics; the store's counters in them are consistent."""
-        commands = await self.lanes.executed()
-        counters = await self.lanes.nic_counters()
-        # The tiers' counters wait for the log's lock.
-        counters.update(await asyncio.to_thread(self.counters) if self._lower else self.counters())
-        words = self.lanes.tenant_counts()
-        stats = AgentStats(
-            uptime_ms=(self._clock() - self._started_at) // 1_000_000,
-            sessions=len(self._table),
-            max_sessions=self._limits.most_sessions(),
-            draining=self._table.draining,
-            store=self._store.stats(),
-            namespaces=parts.namespace_stats(self._table.namespaces(), self._tenants, words),
-            traffic=traffic_of(words),
-            commands=dict(commands),
-            device_counters=dict(counters),
-            starting=[] if self.conditions.has_reading else ["conditions"],
-            conditions=self.conditions.present,
-            tenants=self._tenant_table.stats(self._stores, self._fairness),
-            transports=self.transports.uses(),
-            hosts=self.transports.hosts(),
-            trouble_counters=[name for group in CORE_COUNTERS for name in group.troubles()],
-        )
-        for add_to in self.status_sources:
-            await add_to(stats)
-        return stats
-
-    def counters(self) -> dict[str, int]:
-        """Return the counters of tiers, offload, security and fairness. Any thread may call."""
-        counters = self._lower.counters() if self._lower is not None else {}
-        offloaded = self.lanes.offload_counts()
-        counters |= {f"offload_{name}": count for name, count in offloaded.items()}
-        counters |= self.guard.counters()
-        if self._fairness is not None:
-            counters |= self._fairness.counters()
-        counters["refused_sessions"] = self._refusals.count
-        return counters | self._drops
-
-    def figures(self) -> AgentFigures:
-        """Return a snapshot for metrics. Call it before ``stop``, and not on the agent's loop."""
-        memory = self._lower.memory if self._lower is not None else None
-        nvme = self._lower.nvme if self._lower is not None else None
-        tenants, data = self._tenants.names(), self.lanes.figures()
-        return AgentFigures(
-            boot_id=self.boot_id,
-            device=self.device_name,
-            uptime_ns=self._clock() - self._started_at,
-            sessions=len(self._table),
-            draining=self._table.draining,
-            tenants=tenants,
-            data=data,
-            counters=self.counters(),
-            conditions=tuple(self.conditions.present),
-            certificate_expires=self.guard.tls.files.expires if self.guard.tls else None,
-            reached=StoreFigures.of(self._store),
-            memory=parts.figures_of_lower(memory) if memory is not None else None,
-            nvme=parts.figures_of_nvme(nvme) if nvme is not None else None,
-            evicted_ages=self.load.evicted_ages(),
-            saved_tokens=self._tenants.saved_tokens(data.tenants),
-            transports=Counter(
-                (self._tenants.label_of(who.namespace), who.transport or "nvme")
-                for who in list(self.guard.sessions.values())
-            ),
-        )
-
-    def details_for(self, peer: Peer) -> Details | None:
-        """Return nothing to a caller who could not get them by a status. Any thread may call."""
-        if not self.guard.shows_status_to(peer):
-            return None
-        tenants = self._tenant_table.stats(self._stores, self._fairness)
-        return Details(self.conditions.present, tenants, self.transports.hosts())
+        """Return the statistics; see ``AgentCore.stats``."""
+        return await self.reports.stats()
 
     def join(self, *, replicas: Replicas, await_admission: Callable[[], Awaitable[None]]) -> None:
         """Become a member of a cluster, before the first host is served."""

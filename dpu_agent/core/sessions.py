@@ -64,7 +64,7 @@ class SessionTable:
     def __init__(self, *, max_sessions: int, id_base: int) -> None:
         """Ids count up from ``id_base + 1``. A new base at every start keeps the hosts of an
         earlier start from closing new sessions."""
-        self._max_sessions = max_sessions
+        self.max_sessions = max_sessions
         self._next_id = id_base + 1
         self._sessions: dict[int, HostSession] = {}
         self._namespaces: dict[str, Namespace] = {}
@@ -85,9 +85,9 @@ class SessionTable:
         """
         if self.draining:
             raise DrainingError("the agent is draining and takes no new sessions; use another")
-        if len(self._sessions) >= self._max_sessions:
+        if len(self._sessions) >= self.max_sessions:
             raise CapacityError(
-                f"all {self._max_sessions} sessions are taken; close one, or raise "
+                f"all {self.max_sessions} sessions are taken; close one, or raise "
                 f"sessions.max_sessions of the agent"
             )
         known = self._namespaces.get(namespace.name)

@@ -1,8 +1,8 @@
 """The capsule server, which executes the commands of one lane's sessions.
 
-The loop itself is in ``_serve_kernels``. This module owns its state, opens and closes sessions, and
-passes waiting commands on. One thread calls all methods but ``interrupt`` and ``connect``, so
-sessions need no lock. Several servers may share one store.
+The loop itself is in ``_serve_kernels``. This module owns its state, and opens and closes sessions.
+One thread calls all methods but ``interrupt`` and ``connect``, so sessions need no lock. Several
+servers may share one store.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from dpu_agent.data import state
 from dpu_agent.data._serve_kernels import ResumedCommand, resume, run, serve_once
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.cipher.offloaded import Offloader
-from dpu_agent.data.command_states import CommandInput, CommandState
+from dpu_agent.data.command_states import CommandInput
 from dpu_agent.data.connection import Connection, completions_max
 from dpu_agent.data.counting import OTHER_TENANTS, LaneCounts
 from dpu_agent.data.failures import explain
@@ -35,14 +35,9 @@ from dpu_agent.data.remote.wants import WantBoard
 from dpu_agent.data.sampling.key_ring import KeyRing
 from dpu_agent.data.set_up import SessionQueues
 from dpu_agent.data.state import CONNECTION, Serving, Trouble
-from dpu_agent.data.tiering._tier_kernels import (
-    NOTICED_CHAINS,
-    NOTICED_KEYS,
-    copy_awaited,
-    take_chain,
-)
 from dpu_agent.data.tiering.awaited import NONE_REFUSED, NONE_REMOVED, AwaitedBlocks, TiersBelow
 from dpu_agent.data.tiering.ssd_reader import SsdReader
+from dpu_agent.data.waiting import WaitingCommands
 from kvlane.capsule import KeyStatus, Opcode
 from kvlane.errors import (
     CapacityError,
@@ -55,7 +50,6 @@ from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS
 from kvlane.kernels.native.records import Address
 from kvlane.limits import (
     CREDIT_SLACK,
-    KEY_BYTES,
     MAX_KEYS_PER_CAPSULE,
     MAX_QUEUE_DEPTH,
     SAMPLE_RING_BYTES,
@@ -73,11 +67,6 @@ from kvlane.transport.verbs.protocols import (
 from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC, new_records
 
 _OPCODES = 256
-_AWAITING_MEMBERS = (
-    CommandState.AWAITING_CLUSTER,
-    CommandState.AWAITING_SEARCH,
-    CommandState.AWAITING_COPIES,
-)
 _OVERLAP = 2
 """A new session may open before its predecessor's flushed completions are polled."""
 IDLE_NS = 1_000_000_000
@@ -128,8 +117,6 @@ class CapsuleServer:
         self.has_sparse_buffers = False
         """Whether new sessions may give memory up when idle. The device must pin no pages."""
         self._release_at, self._has_further_flows = 0, False
-        self._defer: Callable[[DeferredCommand], None] | None = None
-        self._purge: Callable[[AwaitedBlocks], None] | None = None
         self._offloader: Offloader | None = None
         self._take_marks: Callable[[Any], None] | None = None
         self._cq = _create_cq(device, max_sessions, max_queue_depth)
@@ -141,12 +128,9 @@ class CapsuleServer:
         self.counts = LaneCounts(max_sessions, rows)
         """Written by the kernels; any thread may read them."""
         self.sample = KeyRing(SAMPLE_RING_BYTES)
-        self._awaiting = np.zeros((rows, 2), np.int64)
-        self._told_keys = np.zeros((MAX_KEYS_PER_CAPSULE, KEY_BYTES), np.uint8)
-        self._told_lengths = np.zeros(MAX_KEYS_PER_CAPSULE, np.int64)
-        self._told_checksums = np.zeros(MAX_KEYS_PER_CAPSULE, np.int64)
         self._server = new_records(state.SERVER, 1)
         self._record = self._server[0]
+        self._waiting = WaitingCommands(self._server, self._connections, rows, lower)
         self._interrupt = np.asarray(self._server)["interrupt"]
         # Kernels hold addresses into this store, and addresses keep nothing alive.
         self._no_store = empty_store()
@@ -181,9 +165,6 @@ class CapsuleServer:
             "latest": self.counts.latest,
             "answers": self.counts.answers,
             "clock": np.zeros(SCRATCH_WORDS, np.int64),
-            "awaiting": self._awaiting,
-            "noticed": np.zeros(NOTICED_CHAINS, np.int64),
-            "noticed_keys": np.zeros((NOTICED_KEYS, KEY_BYTES), np.uint8),
         }
         record, pool = self._record, self._blocks.pool
         for field, array in self._arrays.items():
@@ -192,7 +173,6 @@ class CapsuleServer:
         record.sample = self.sample.address
         record.pool_addr, record.pool_lkey = pool.addr, pool.lkey
         record.pool_copier = pool.arena.copier
-        record.awaiting_size = len(self._awaiting)
         if self._blocks.unreadable is not None:
             record.unreadable = self._blocks.unreadable.ctypes.data
         if self._blocks.classes is not None:
@@ -453,7 +433,7 @@ class CapsuleServer:
     @property
     def most_commands(self) -> int:
         """The number of commands that all sessions together can have."""
-        return len(self._awaiting)
+        return self._waiting.most_commands
 
     def read_by(self, reader: SsdReader) -> None:
         """Read blocks from SSD in the loop; call this before the first session."""
@@ -461,12 +441,12 @@ class CapsuleServer:
 
     def defer_to(self, defer: Callable[[DeferredCommand], None]) -> None:
         """Pass the commands that need a cluster to ``defer``; ``execute`` must follow for each."""
-        self._defer = defer
+        self._waiting.defer = defer
         self._record["defers"] = 1
 
     def purge_by(self, purge: Callable[[AwaitedBlocks], None]) -> None:
         """Pass each STORE of a known key to ``purge`` first; ``resume`` must follow."""
-        self._purge = purge
+        self._waiting.purge = purge
         self._record["purges"] = 1
 
     def spare_stores(self) -> None:
@@ -540,11 +520,11 @@ class CapsuleServer:
         if result == FAULT:
             self._take_fault()
         self._tell_policy_fault()
-        self._tell_chains()
+        self._waiting.tell_chains()
         if not self._record["attention"]:
             return
         self._record["attention"] = 0
-        self._hand_over()
+        self._waiting.hand_over()
         if self._offloader is not None:
             self._offload(self._offloader)
         table = self._used
@@ -561,43 +541,6 @@ class CapsuleServer:
         error = take_loss(self._device)
         for connection in list(self._by_id.values()):
             self._fail(connection, str(error))
-
-    def _hand_over(self) -> None:
-        """Pass the waiting commands to the cluster or to the lower tiers."""
-        record = self._record
-        while record["awaiting_head"] < record["awaiting_tail"]:
-            index, row = self._awaiting[record["awaiting_head"] % len(self._awaiting)].tolist()
-            record["awaiting_head"] += 1
-            self._pass_on(index, row)
-
-    def _pass_on(self, index: int, row: int) -> None:
-        connection = self._connections[index]
-        told = self._told_keys, self._told_lengths, self._told_checksums
-        described = copy_awaited(connection, row, *told)
-        count, wait, opcode, number, arrived_at = map(int, described)
-        if count == 0:
-            return
-        keys = self._told_keys[:count].copy()
-        lengths, checksums = (each[:count].copy() for each in told[1:])
-        which = ResumedCommand(index, int(connection["serial"]), row, number)
-        if wait in _AWAITING_MEMBERS and self._defer is not None:
-            owner, may_want = int(connection["owner"]), wait == CommandState.AWAITING_CLUSTER
-            facts = owner, which, arrived_at, may_want, int(lengths.max()), checksums
-            self._defer(DeferredCommand(Opcode(opcode), keys, *facts))
-        elif wait == CommandState.AWAITING_PURGE and self._purge is not None:
-            self._purge(AwaitedBlocks(Opcode.STORE, keys, *which))
-        elif self._lower is not None:
-            max_age_s = int(connection["max_age_s"]) * (wait == CommandState.AWAITING_EXPIRY)
-            self._lower.take(AwaitedBlocks(Opcode(opcode), keys, *which, max_age_s))
-
-    def _tell_chains(self) -> None:
-        """Pass the queued MATCH chains to the lower tiers."""
-        lower, record = self._lower, self._record
-        if lower is None:
-            return
-        while record.noticed_head != record.noticed_tail:
-            count = take_chain(self._serving.server, self._told_keys)
-            lower.notice(self._told_keys[:count].copy())
 
     def _tell_policy_fault(self) -> None:
         """Log a failure of the eviction policy, once per agent."""

@@ -86,7 +86,7 @@ async def assemble(
     for feature in parts.features:
         await feature.open()
         agent.conditions.sources.append(feature.causes)
-        agent.status_sources.append(feature.add_to_status)
+        agent.reports.status_sources.append(feature.add_to_status)
     return parts
 
 
@@ -105,7 +105,11 @@ async def listen_and_start(
         agent.supervisor.start("history", history.keep_reading)
         figures = partial(_figures, parts)
         metrics = MetricsServer(
-            config.metrics.listen, figures, history.windows, agent.guard.trust, agent.details_for
+            config.metrics.listen,
+            figures,
+            history.windows,
+            agent.guard.trust,
+            agent.reports.details_for,
         )
         undo.push_async_callback(asyncio.to_thread, metrics.close)
         scraped_at = metrics.address
@@ -204,7 +208,7 @@ def _figures(parts: AgentParts) -> AgentFigures:
     values = {each.COUNTERS: each.counters() for each in parts.features}
     features = {group: found for group, found in values.items() if found}
     is_member = bool(parts.config().cluster.listen)
-    return replace(parts.agent.figures(), features=features, is_member=is_member)
+    return replace(parts.agent.reports.figures(), features=features, is_member=is_member)
 
 
 def _begin_upkeep(config: AgentConfig, agent: Agent, learnt: PolicyMemory) -> None:

@@ -328,7 +328,7 @@ def join_waiters(server: Server, connection: Connection, command: Command, now: 
 
 @kernel
 def hand_over(server: Server, connection: Connection, command: Command) -> None:
-    """Queue a waiting command for ``CapsuleServer._hand_over``."""
+    """Queue a waiting command for ``WaitingCommands.hand_over``."""
     check(IS_WAITING[command.state] != 0 and command.open_readings == 0)
     check(0 <= server.awaiting_tail - server.awaiting_head < server.awaiting_size)
     entry = words_at(server.awaiting + 16 * (server.awaiting_tail % server.awaiting_size), 2)

@@ -257,7 +257,7 @@ def test_no_lane_connects_registers_or_reads_counters(card, monkeypatch):
     with host_driver.connect_sync(card.address, config=config) as dpu:
         assert dpu.store(chain(dpu, 4), payload(4)).ok.all()
     card.operator.stats()
-    card.agent.figures()
+    card.agent.reports.figures()
     assert len(dict(threads)) == 4
     assert "kvlane-data" not in {thread for _, thread in threads}
 

@@ -399,7 +399,7 @@ async def test_figures_are_the_sums_over_lanes_and_outlive_sessions() -> None:
             await answers(host, 1)
         for _, session in opened:
             await world.agent.close_session(session.session_id, "test")
-        figures = await asyncio.to_thread(world.agent.figures)
+        figures = await asyncio.to_thread(world.agent.reports.figures)
         assert figures.data.commands == {"EXIST": 3}
         assert figures.data.latencies[:, :LATENCY_CLASSES].sum() == 3
         assert figures.tenants == {0: "a", 1: "b"}
@@ -416,7 +416,7 @@ async def test_figures_are_to_be_had_while_sessions_come_and_go_and_at_the_end()
 
     def read_on() -> None:
         while not over.is_set():
-            pages.append(world.agent.figures())
+            pages.append(world.agent.reports.figures())
 
     try:
         async with running(more_lanes=1) as world:
@@ -429,7 +429,7 @@ async def test_figures_are_to_be_had_while_sessions_come_and_go_and_at_the_end()
     finally:
         over.set()
     await reading
-    pages.append(world.agent.figures())
+    pages.append(world.agent.reports.figures())
     assert pages[-1].data.commands == {"MATCH": 20}
     assert pages[-1].data.nic_counters == {}
     for earlier, later in pairwise(pages):
