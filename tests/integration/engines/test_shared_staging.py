@@ -44,7 +44,9 @@ def test_the_host_copies_nothing_over_shared_memory_also_after_a_restart(address
 def test_an_agent_that_is_stopped_in_mid_copy_keeps_only_the_old_staging(threads):
     with (
         AgentProcess("--link=pcie", f"--set=data.workers={threads}") as agent,
-        closing(SmallRank(agent.control, Namespace(model="m"), 1000, 384 << 10, threads)) as rank,
+        closing(
+            SmallRank(agent.control, Namespace(model="m"), 1000, 384 << 10, threads=threads)
+        ) as rank,
     ):
         wait_until(lambda: rank.save(SAVED) or is_right(rank))
         wait_until(lambda: is_right(rank) and len(channels_of(rank)) >= threads)

@@ -21,7 +21,12 @@ from host_driver.integrations.vllm.protocol.figures import Figures
 from host_driver.integrations.vllm.protocol.plan import BlockRun
 from host_driver.integrations.vllm.worker.block_loads import Loader
 from host_driver.integrations.vllm.worker.block_saves import Saver
-from host_driver.integrations.vllm.worker.staged_cache import StagedCache
+from host_driver.integrations.vllm.worker.staged_cache import (
+    LOAD_BUFFERS,
+    MOST_LOADS,
+    SAVE_BUFFERS,
+    StagedCache,
+)
 from kvlane.keys import adopted_key, root_key
 from kvlane.namespace import Namespace
 from kvlane.transport.shared_pages import new_shared_pages
@@ -48,17 +53,17 @@ class SmallRank:
         namespace: Namespace,
         deadline_ms: int,
         block_bytes: int = BLOCK,
-        threads: int = 0,
+        **driver,
     ) -> None:
-        config = DriverConfig(staging_bytes=1 << 20, threads=threads)
+        config = DriverConfig(staging_bytes=1 << 20, **driver)
         self.root = root_key(namespace)
         self.cache = MemoryCache(block_bytes)
         self.link = AgentLink(target, namespace, config=config, deadline_ms=deadline_ms)
         self.figures = Figures()
         self._sums: dict[str, float] = {}
-        self._mover = Mover([self.link])
-        self.loader = Loader(self._mover, self._new_staged(), self.figures)
-        self.saver = Saver(self._mover, self._new_staged(), self.figures)
+        self._mover = Mover([self.link], most_loads=MOST_LOADS)
+        self.loader = Loader(self._mover, self._new_staged(LOAD_BUFFERS), self.figures)
+        self.saver = Saver(self._mover, self._new_staged(SAVE_BUFFERS), self.figures)
 
     def count(self, name: str) -> float:
         """One of the figures, since the start."""
@@ -94,9 +99,9 @@ class SmallRank:
         self._mover.close()
         self.link.close()
 
-    def _new_staged(self) -> StagedCache:
+    def _new_staged(self, buffers: int) -> StagedCache:
         new_memory = partial(new_shared_pages, _STAGING_BLOCKS // 2 * self.cache.block_bytes)
-        return StagedCache([self.cache], [[self.root]], self.link, new_memory)
+        return StagedCache([self.cache], [[self.root]], self.link, new_memory, buffers)
 
 
 class SmallEngine:

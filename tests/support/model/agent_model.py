@@ -19,7 +19,7 @@ A ``Story`` plays seeded steps through the public API, and checks these claims:
 ``flow_model`` those of lost connections. ``order_model`` adds those of late STOREs.
 ``age_model`` adds those of ``max_age_s``.
 ``owner_model`` adds those of clears by name.
-``engine_model`` adds those of an engine's own cache.
+``engine_model`` adds those of an engine's own cache, and ``load_model`` those of its loads.
 A new step is a method of ``Story``, with its name in ``CALLS`` or ``UPHEAVALS``.
 """
 
@@ -57,6 +57,7 @@ from tests.support.model.customer_model import SHOP_TENANT, CustomerSteps
 from tests.support.model.engine_model import EngineSteps
 from tests.support.model.flood_model import SECRET, TIER_BYTES, FloodSteps
 from tests.support.model.flow_model import FlowSteps
+from tests.support.model.load_model import LoadSteps
 from tests.support.model.nvme_model import NVME_CALLS, NVME_OPTIONS, NvmeSteps
 from tests.support.model.order_model import OrderSteps
 from tests.support.model.owner_model import OwnerSteps
@@ -169,6 +170,7 @@ class Story(
     CodedSteps,
     CustomerSteps,
     EngineSteps,
+    LoadSteps,
     FloodSteps,
     FlowSteps,
     NvmeSteps,
@@ -218,6 +220,7 @@ class Story(
                         self._calls(CALLS_BETWEEN, *CODED_CALLS, *chat_calls, *RARE_CALLS)
                         if index and index % 2 == 0:  # the first two meet files with room
                             self._calls(CALLS_BETWEEN // 4, "flood")
+                            self._step("load_deeply")
                         elif index % 4 == 3:
                             self._step("clear")
                         with self._engine_away_for(upheaval):

@@ -18,8 +18,8 @@ from host_driver.integrations.vllm.worker.block_loads import Loader
 from host_driver.integrations.vllm.worker.block_saves import Saver
 from host_driver.integrations.vllm.worker.layer_loads import LayerLoader, Layers
 from host_driver.integrations.vllm.worker.staged_cache import (
-    COPIED_BUFFERS,
     LOAD_BUFFERS,
+    MOST_LOADS,
     StagedCache,
 )
 from kvlane.capsule import Mark
@@ -49,7 +49,7 @@ class WorkerSide:
         new_staged = partial(StagedCache, caches, by_group, link, new_memory)
         loading = new_staged(LOAD_BUFFERS)
         self._keys = loading.keys
-        self._mover = Mover([link], most_loads=LOAD_BUFFERS - COPIED_BUFFERS)
+        self._mover = Mover([link], most_loads=MOST_LOADS)
         self.loads: Loader | LayerLoader
         if settings.by_layer:
             verifies = settings.driver.verify_checksums

@@ -18,6 +18,7 @@ from kvlane.transport.shared_pages import shared_pages_at
 COPIED_BUFFERS = 2
 """The device copies so many, while the wire has the others."""
 SAVE_BUFFERS, LOAD_BUFFERS = COPIED_BUFFERS + SLOTS_PER_LINK, 8
+MOST_LOADS = LOAD_BUFFERS - COPIED_BUFFERS
 
 
 class Cache(Protocol):
