@@ -345,8 +345,9 @@ CONDITIONS: Mapping[str, Condition] = {
     "restore_incomplete": Condition(
         begins="`backup.restore_from` has met damage or a backup that is older than the record of "
         "clears, lacked data keys, or reported `outdated_values` or `skipped_conversations`",
-        meanwhile="the agent serves all that was sound",
-        remedy="`kvlane backup restore` gives the remedy; or accept the loss and restart the agent",
+        meanwhile="the agent serves all that was sound, or of too old a backup only held blocks",
+        remedy="run `kvlane backup restore`, which names the remedy for damage, and then repeat "
+        "the later clears; or accept the loss and restart the agent",
     ),
     "conversations_lost": Condition(
         begins="`conversations.db` is missing, empty or older than its last acknowledged "

@@ -28,7 +28,9 @@ class ConnectorSettings(EngineSettings):
     by_layer: bool = False
     """Compute a prompt while its layers arrive. The step's other requests wait for them too."""
     staging_bytes: int = 256 << 20  # larger batches spare the GIL, but delay short loads
-    """Pinned memory for loads, and the same again for saves. Each holds four blocks at least."""
+    """Host memory through which a rank's loads pass, in batches of an eighth of it and of at least
+    one block. Saves take half as much again, and a GPU pins both. The driver's setting of this name
+    is another one."""
     split_heads: bool = False
     """Store each KV head by itself, so that engines of any tensor parallelism share blocks."""
     compute_if_faster: bool = True
