@@ -55,6 +55,7 @@ if TYPE_CHECKING:
     from host_driver.sync import SyncDpu
     from kvlane.capsule import KeyStatus
     from kvlane.codecs.cache_layout import CacheLayout
+    from kvlane.codecs.custom import CustomStep, custom_step
     from kvlane.codecs.steps import Step
     from kvlane.keys import adopted_key, block_chain, block_key
     from kvlane.namespace import Namespace
@@ -67,6 +68,7 @@ __all__ = [
     "Conversation",
     "ConversationClient",
     "ConversationRows",
+    "CustomStep",
     "Dpu",
     "DriverConfig",
     "FallbackConfig",
@@ -87,6 +89,7 @@ __all__ = [
     "connect_sync",
     "connect_sync_with_fallback",
     "connect_with_fallback",
+    "custom_step",
     "errors",
 ]
 
@@ -105,6 +108,8 @@ _HOMES = {
     "OffloadResult": "host_driver.results",
     "RetrieveResult": "host_driver.results",
     "Step": "kvlane.codecs.steps",
+    "CustomStep": "kvlane.codecs.custom",
+    "custom_step": "kvlane.codecs.custom",
     "StoreResult": "host_driver.results",
     "SyncConversation": "host_driver.conversations.conversation",
     "SyncDpu": "host_driver.sync",

@@ -23,10 +23,11 @@ from host_driver.conversations.awaited import Conversation
 from host_driver.conversations.conversation import ConversationOptions, SyncConversation
 from host_driver.offload.calls import OffloadCalls
 from host_driver.offload.fallback import await_writer, run_on_host
-from host_driver.offload.request import OffloadRequest, Steps
+from host_driver.offload.request import OffloadRequest, Steps, applied_result, applied_targets
 from host_driver.operations.base import Operation
 from host_driver.operations.buffers import Blocks, Keys, Positions
 from host_driver.results import OffloadResult, RetrieveResult, StoreResult
+from kvlane.codecs.steps import Step
 from kvlane.control.v1 import control_pb2
 from kvlane.namespace import Namespace
 
@@ -140,6 +141,14 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
         if request.needs_host:
             await await_writer(partial(session.jobs.fallback.start, request), request)
         return session.jobs.conclude(request)
+
+    async def apply(self, step: Step, keys: Keys, into: Blocks | None = None) -> OffloadResult:
+        """Run a custom step over the block of ``keys[i]`` at the agent, into ``into[i]``.
+
+        Only the outputs travel. A block that is missing or fails the step gets a status.
+        """
+        targets = applied_targets(step, keys, into)
+        return applied_result(await self._call(Session.apply, step, keys, targets), targets)
 
     @defers_signals
     def free(self, memory: Any) -> asyncio.Future[None]:

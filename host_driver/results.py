@@ -14,6 +14,7 @@ from kvlane.capsule import KeyStatus
 _LISTED = 8
 """The most keys that a result names one by one."""
 _BAD_LENGTH = int(KeyStatus.BAD_LENGTH)
+_STEP_FAILED = "a custom step has failed; see the log and `kvlane status`"
 _STORED = {
     KeyStatus.EXISTS: "stored by an earlier writer",
     KeyStatus.NO_SPACE: "no room came free in time; store again, or give the agent more memory",
@@ -23,6 +24,7 @@ _STORED = {
     "connection",
     KeyStatus.BAD_DATA: "an odd length, which cannot be quantised; pass whole 16-bit elements",
     KeyStatus.NOT_PERSISTENT: "stored, and lost if the agent crashes",
+    KeyStatus.STEP_FAILED: _STEP_FAILED,
 }
 _RETRIEVED = {
     KeyStatus.NOT_FOUND: "not stored, or evicted",
@@ -30,8 +32,10 @@ _RETRIEVED = {
     KeyStatus.BAD_LENGTH: "longer than the buffer, or ends before the part; see lengths",
     KeyStatus.CHECKSUM_MISMATCH: "damaged on the way; retrieve again",
     KeyStatus.ABORTED: "not whole; retrieve again",
+    KeyStatus.UNSUPPORTED: "stored with a custom step that the agent lacks; see `kvlane status`",
+    KeyStatus.STEP_FAILED: _STEP_FAILED,
 }
-_OFFLOADED = {
+_OFFLOADED = _RETRIEVED | {
     KeyStatus.BAD_LENGTH: "the output does not fit; pass a larger buffer as into",
     KeyStatus.BAD_REGION: "the memory was freed during the call",
     KeyStatus.BAD_TAG: "wrong key or aad, or changed data; the output is wiped",

@@ -19,10 +19,11 @@ from host_driver.connection.switch import RETURNED
 from host_driver.conversations.conversation import ConversationOptions, SyncConversation
 from host_driver.offload.calls import OffloadCalls
 from host_driver.offload.fallback import run_on_host
-from host_driver.offload.request import OffloadRequest, Steps
+from host_driver.offload.request import OffloadRequest, Steps, applied_result, applied_targets
 from host_driver.operations.base import Operation
 from host_driver.operations.buffers import Blocks, Keys, Positions
 from host_driver.results import OffloadResult, RetrieveResult, StoreResult
+from kvlane.codecs.steps import Step
 from kvlane.control.v1 import control_pb2
 from kvlane.errors import TransferError
 from kvlane.namespace import Namespace
@@ -130,6 +131,11 @@ class SyncDpu(Client, OffloadCalls[OffloadResult]):
         if not request.needs_host:
             session.run(session.offload(request))
         return jobs.finish(request)
+
+    def apply(self, step: Step, keys: Keys, into: Blocks | None = None) -> OffloadResult:
+        """Run a custom step over stored blocks at the agent; see ``Dpu.apply``."""
+        targets = applied_targets(step, keys, into)
+        return applied_result(self._call(Session.apply, step, keys, targets), targets)
 
     @defers_signals
     def free(self, memory: Any) -> None:

@@ -241,6 +241,23 @@ CONDITIONS: Mapping[str, Condition] = {
         remedy="give all nodes the same master key. For keys that are gone, restore the key "
         "directory, or run `kvlane keys destroy TENANT --config FILE`",
     ),
+    "step_failed": Condition(
+        begins="a custom step has raised an exception or returned no valid length, and for 5 "
+        "minutes after",
+        meanwhile="those blocks and buffers get STEP_FAILED, and stored ones are kept",
+        remedy="mend the step or its arguments; the log has the traceback",
+    ),
+    "step_hung": Condition(
+        begins="a call of a custom step has exceeded its `timeout_ms`, and until it returns",
+        meanwhile="the step is off: all that needs it gets STEP_FAILED",
+        remedy="mend the step or raise its `timeout_ms`, and restart the agent",
+    ),
+    "step_missing": Condition(
+        begins="a stored block needs a custom step that the agent lacks, and for 5 minutes after",
+        meanwhile="those blocks get UNSUPPORTED, and are kept",
+        remedy="add that version of the step to offload.steps and restart the agent, or clear the "
+        "tenant",
+    ),
     "tables_missing": Condition(
         begins="a block needs tables that the agent lacks, or a file of them is damaged",
         meanwhile="these blocks miss, and stay",

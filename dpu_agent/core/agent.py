@@ -182,6 +182,7 @@ class Agent:
             guard=self.guard,
             fairness=fairness,
             conditions=self.conditions,
+            customs=self._offload.customs,
         )
 
     @property

@@ -17,6 +17,7 @@ from dpu_agent.core.session_transports import SessionTransports
 from dpu_agent.core.sessions import SessionTable
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.fairness.shares import Fairness
+from dpu_agent.offload.custom_steps import CustomSteps
 from dpu_agent.security.guard import Guard
 from dpu_agent.telemetry.metrics.core_counters import CORE_COUNTERS
 from dpu_agent.telemetry.metrics.figures import (
@@ -53,6 +54,7 @@ class Reports:
     guard: Guard
     fairness: Fairness | None
     conditions: Conditions
+    customs: CustomSteps
 
     def __post_init__(self) -> None:
         self._started_at = self.clock()
@@ -107,6 +109,7 @@ class Reports:
         memory = self.lower.memory if self.lower is not None else None
         nvme = self.lower.nvme if self.lower is not None else None
         tenants, data = self.rows.names(), self.lanes.figures()
+        steps = self.customs.by_name.values()
         return AgentFigures(
             boot_id=self.boot_id,
             device=self.device_name(),
@@ -123,6 +126,8 @@ class Reports:
             nvme=_figures_of_nvme(nvme) if nvme is not None else None,
             evicted_ages=self.load.evicted_ages(),
             saved_tokens=self.rows.saved_tokens(data.tenants),
+            step_calls={(e.name, outcome): n for e in steps for outcome, n in e.calls.items()},
+            step_ns={each.name: each.spent_ns for each in steps},
             transports=Counter(
                 (self.rows.label_of(who.namespace), who.transport or "nvme")
                 for who in list(self.guard.sessions.values())

@@ -41,7 +41,7 @@ _HEADER_WORDS = HEADER_BYTES // 8
 _DESCRIPTOR_BYTES = capsule.DESCRIPTOR.itemsize
 _OPCODES = tuple(map(int, Opcode))
 _LAST_STATUS = int(max(KeyStatus))
-_PART = int(capsule.CommandFlags.PART)
+_PART, _STEP = int(capsule.CommandFlags.PART), int(capsule.CommandFlags.STEP)
 _results_at = table_accessor(Result)
 
 
@@ -115,6 +115,12 @@ def moves_payload(opcode: int) -> bool:
 
 
 @kernel
+def has_step(command: Command) -> bool:
+    """Return whether a RETRIEVE has a step. Like one of a later part, it counts as no use."""
+    return bool(command.command_flags == _STEP and command.part_offset > 0)
+
+
+@kernel
 def read_command(connection: Connection, command: Command) -> int:
     """Copy the capsule's header into the record; return OK or the first reason to refuse it."""
     if command.capsule_bytes < HEADER_BYTES:
@@ -126,10 +132,11 @@ def read_command(connection: Connection, command: Command) -> int:
     command.command_flags = flags = (first >> 48) & 0xFFFF
     command.command_id = second & 0xFFFFFFFF
     command.key_count = key_count = (second >> 48) & 0xFFFF
-    wants_part = opcode == Opcode.RETRIEVE.value and flags & _PART != 0
+    wants_part = opcode == Opcode.RETRIEVE.value and (flags & _PART != 0 or flags == _STEP)
     command.part_offset = int(words[4]) & 0xFFFFFFFF if wants_part else WHOLE
     length, descriptor_count = fourth & 0xFFFFFFFF, (fourth >> 32) & 0xFFFF
     expected = HEADER_BYTES + key_count * KEY_BYTES + descriptor_count * _DESCRIPTOR_BYTES
+    expected += command.part_offset if has_step(command) else 0
     wanted = key_count if moves_payload(opcode) else 0
     if first & 0xFFFFFFFF != capsule.COMMAND_MAGIC:
         return CommandStatus.BAD_MAGIC.value
@@ -137,7 +144,7 @@ def read_command(connection: Connection, command: Command) -> int:
         return CommandStatus.BAD_VERSION.value
     if opcode not in _OPCODES:
         return CommandStatus.BAD_OPCODE.value
-    if flags & ~capsule.KNOWN_FLAGS != 0:
+    if flags & ~capsule.KNOWN_FLAGS != 0 and not has_step(command):
         return CommandStatus.BAD_FLAGS.value
     if not 0 < key_count <= MAX_KEYS_PER_CAPSULE or descriptor_count != wanted:
         return CommandStatus.BAD_COUNT.value

@@ -227,7 +227,7 @@ def _move(serving: Serving, connection: Connection, command: Command) -> int:
     if not (is_job or (connection.has_pipeline if is_store else command.has_frames)):
         enqueue(serving, connection, command)
         return NOTHING
-    may_take = server.ciphers != 0
+    may_take = server.ciphers != 0 and not capsules.has_step(command)
     if not (
         may_take and call_ciphers(serving, CipherCall.TAKE.value, connection.index, command.row)
     ):
@@ -290,6 +290,9 @@ def _check(serving: Serving, connection: Connection, command: Command) -> int:
         return Input.HEARTBEAT.value
     if command.status == CommandStatus.OK.value and connection.denied & _BITS[command.opcode]:
         command.status = CommandStatus.DENIED.value
+    has_step = command.status == CommandStatus.OK.value and capsules.has_step(command)
+    if has_step and not server.offloads:
+        command.status = CommandStatus.BAD_FLAGS.value
     if command.status == CommandStatus.OK.value and command.opcode == Opcode.OFFLOAD.value:
         if not server.offloads:
             command.status = CommandStatus.BAD_OPCODE.value

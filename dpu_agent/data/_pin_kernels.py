@@ -9,7 +9,7 @@ from dpu_agent.cache._demotion_kernels import hold
 from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache._store_kernels import NO_SPACE, Statuses
 from dpu_agent.cache._use_kernels import pin_chain
-from dpu_agent.data._capsule_kernels import WHOLE, descriptor_of, results_of, slots_of
+from dpu_agent.data._capsule_kernels import WHOLE, descriptor_of, has_step, results_of, slots_of
 from dpu_agent.data._counting_kernels import count_for_tenant
 from dpu_agent.data._transfer_kernels import (
     block_in,
@@ -94,7 +94,7 @@ def _pin(
         stored, generation = as_int(table[slot].length), as_int(table[slot].generation)
         buffer = as_int(descriptor_of(command, positions[i]).length)
         fits = stored <= buffer if part == WHOLE else 0 < buffer <= stored - part
-        if _is_frame(server_at(serving.server, 0), store, slot, keys[i]):
+        if has_step(command) or _is_frame(server_at(serving.server, 0), store, slot, keys[i]):
             command.has_frames = 1
         elif not fits:
             result.status = KeyStatus.BAD_LENGTH.value
@@ -286,6 +286,6 @@ def unpin(store: StoreArrays, connection: Connection, command: Command) -> None:
         if not unchanged[i]:
             result.status = KeyStatus.ABORTED.value
             result.length = result.checksum = result.generation = 0
-        hits += result.status != _NOT_FOUND and result.status != KeyStatus.ABORTED.value
+        hits += result.status in (_OK, KeyStatus.BAD_LENGTH.value)
     _count_hits(connection, command, hits)
     count_for_tenant(connection, TenantWord.RETRIEVED_BYTES.value, nbytes)

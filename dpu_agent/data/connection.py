@@ -20,7 +20,7 @@ from dpu_agent.data.remote._want_kernels import open_route
 from dpu_agent.data.set_up import SessionQueues
 from dpu_agent.data.state import RESPONSE_BYTES, SEND_QUEUE_DEPTH, Serving
 from dpu_agent.data.tiering.room_state import TICKET
-from kvlane.capsule import DESCRIPTOR, HEADER_BYTES, KEY_RESULT
+from kvlane.capsule import DESCRIPTOR, HEADER_BYTES, KEY_RESULT, CommandFlags
 from kvlane.errors import VerbsError
 from kvlane.kernels.native.records import Address
 from kvlane.limits import (
@@ -134,6 +134,7 @@ class Connection:
         for _, row, buffer, count, opcode, flags, part_offset in sorted(waiting):
             body, keys_end = self._capsule_bodies[buffer], count * KEY_BYTES
             push = int(commands["push"][row])
+            step_bytes = part_offset * (flags == CommandFlags.STEP)
             yield OffloadedCommand(
                 self.session_id,
                 opcode,
@@ -146,6 +147,7 @@ class Connection:
                 post=partial(self._post_offload, server, offload_work_id(serial, index), push),
                 finish=partial(self._note_moved, server, commands[row]),
                 tenant=tenant,
+                step=body[keys_end + count * DESCRIPTOR.itemsize :][:step_bytes].tobytes(),
                 use_ciphers=partial(self._use_ciphers, server),
             )
 

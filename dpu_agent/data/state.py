@@ -253,14 +253,14 @@ class Command:
     command_flags: int
     command_id: int
     key_count: int
-    part_offset: int  # start of the wanted part of each block, or WHOLE
+    part_offset: int  # start of the wanted part of each block, a step's length, or WHOLE
     next_key: int  # first key whose READs or WRITEs are not all posted
     next_offset: int  # bytes of that key that are posted
     cancellations: int  # the store's count when this STORE began to read
     push: Address[bytes]  # the capsule if its TCP push may serve the READs, else NULL
     joins_blocks: int  # 1 = neighbours share a request, so the NIC cannot sum each block
     has_moved: int  # 1 = cipher tasks or the offload server have ended, and the input MOVED is due
-    has_frames: int  # 1 = a pinned block of this RETRIEVE has passed a pipeline
+    has_frames: int  # 1 = a pinned block of this RETRIEVE has passed a pipeline, or needs a step
     wants_offload: int  # 1 = the offload server is to move the bytes, and has not been told
     open_tasks: int  # cipher tasks, and 1 more while the command is in the ring for them
     task_has_failed: int

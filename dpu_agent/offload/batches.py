@@ -11,7 +11,7 @@ from dpu_agent.data.cipher.cipher_state import WORKSPACE_BYTES
 from dpu_agent.data.cipher.offloaded import BATCH_BUFFERS
 from dpu_agent.offload.work import Bytes, Work, WorkItem
 from kvlane.capsule import KeyStatus
-from kvlane.errors import KvlaneError
+from kvlane.errors import KvlaneError, StepError
 
 BATCH_BYTES = 9 << 20
 """Input and output of a batch of several items: it stays cached, and outweighs its Python."""
@@ -59,6 +59,8 @@ class OffloadBatch:
                 if not work.is_cancelled:
                     work.compute(item, source, out)
                     nbytes += max(len(source), item.length)
+            except StepError:  # the step's condition tells of it
+                item.status, item.length = KeyStatus.STEP_FAILED, 0
             except Exception as error:  # the host must get a response
                 item.status, item.length = KeyStatus.ABORTED, 0
                 if not work.is_cancelled:

@@ -25,6 +25,7 @@ class OffloadConfig:
     pipeline: str = setting(
         "", "Lossless steps for all tenants, such as 'zstd,aes-256-gcm'.", separator=","
     )
+    steps: str = setting("", "Custom steps, each as module:function.", separator=",")
     master_key_file: str = setting("", "File with the master key; `kvlane keys init` writes one.")
     key_service: str = setting(
         "", "module:function that returns a key service, in place of master_key_file."
@@ -38,7 +39,7 @@ class OffloadConfig:
         """Raise ``ConfigError`` for an invalid pipeline, or for encryption without keys."""
         if QUANTISE in parse_pipeline(self.pipeline):
             raise ConfigError(
-                "pipeline has a lossy step; set tenants.NAME.pipeline for each tenant"
+                "pipeline has a lossy or custom step; set tenants.NAME.pipeline for each tenant"
             )
         chosen = [parse_pipeline(text) for text in (self.pipeline, *tenant_steps)]
         masters = bool(self.master_key_file) + bool(self.key_service)

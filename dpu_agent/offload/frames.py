@@ -2,6 +2,7 @@
 
 A frame is the header, the body, GCM's tag if it is encrypted, and a checksum of all that if it has
 one. An encrypted frame's header continues with the data key's id, a salt and the nonce.
+A custom step's output follows its name, and both pass the later steps.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from dpu_agent.data.cipher.frame_mark import MARK_BYTES, mark_of
 from kvlane.codecs.steps import (
     ALGORITHMS,
     CALIBRATED,
+    CUSTOM,
     DTYPES,
     KIND_OF,
     KINDS,
@@ -37,7 +39,7 @@ NONCE_AT = HEADER.size + KEY_ID_BYTES + SALT_BYTES
 BODY_AT = NONCE_AT + NONCE_BYTES
 """The length of an encrypted frame's header."""
 _DIGEST_BYTES = {"": 0, "crc32c": 4, "sha256": 32}
-_NAMES = dict(enumerate(("", *ALGORITHMS))) | dict(enumerate(CALIBRATED, 128))
+_NAMES = dict(enumerate(("", *ALGORITHMS))) | dict(enumerate((*CALIBRATED, CUSTOM), 128))
 _NUMBERS = {name: number for number, name in _NAMES.items()}
 
 

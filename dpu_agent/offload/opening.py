@@ -36,6 +36,8 @@ class Offload:
         libcrypto_release()  # a wrong path must stop the start, and no later command
         self.accelerators = Accelerators(config.profile, model_rates=config.model_rates)
         self._pipelines = pipelines = Pipelines(config, nvme_directories, cold_steps, tenant_steps)
+        self.customs = pipelines.customs
+        self.accelerators.add_ways(self.customs.ways())
         self.tables, self.recoded = pipelines.tables, pipelines.recoded
         self.cold_steps, self.on_use = pipelines.cold_steps, pipelines.on_use
         self.counts: Counter[str] = Counter()
@@ -63,7 +65,8 @@ class Offload:
         sizes = shape.block_bytes, shape.stated_bytes
         slots = SlotBytes(blocks.store, blocks.pool.arena, lower)
         slots.on_deleted = lambda keys: self.on_unreadable(keys)
-        means = Means(self.accelerators, slots, longest_plain_bytes(*sizes), Counter(), self.pools)
+        longest = longest_plain_bytes(*sizes)
+        means = Means(self.accelerators, slots, longest, Counter(), self.pools, self.customs)
         long_bytes = long_area_bytes(self.accelerators.max_buffer_bytes, *sizes)
         lane_number = self.pools.add_lane(long_bytes)
         return OffloadServer(blocks.pool.device, means, self._threads, in_lane, lane_number)

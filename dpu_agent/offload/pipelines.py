@@ -17,6 +17,7 @@ from dpu_agent.data.cipher.frame_mark import mark_of
 from dpu_agent.offload.calibrated import BlockPast, Calibration, decode_body
 from dpu_agent.offload.calibrated_head import HEAD_BYTES
 from dpu_agent.offload.config import OffloadConfig
+from dpu_agent.offload.custom_steps import CustomSteps, GuardedStep
 from dpu_agent.offload.frames import (
     HEADER,
     Bytes,
@@ -34,16 +35,19 @@ from kvlane.codecs.cache_layout import CacheLayout
 from kvlane.codecs.element_types import quantisable_type
 from kvlane.codecs.run import output_bound, run_steps, warm_up
 from kvlane.codecs.steps import (
+    CUSTOM,
+    CUSTOM_NAME_BYTES,
     ENCRYPT,
     QUANTISE,
     TAG_BYTES,
     Step,
     calibrated_step,
+    is_custom,
     nominal_bits,
     parse_pipeline,
     step_text,
 )
-from kvlane.errors import CodecError, ConfigError, OutputTooSmallError, StorageError
+from kvlane.errors import CodecError, ConfigError, OutputTooSmallError, StepError, StorageError
 from kvlane.limits import MAX_LOSSY_PASSES
 from kvlane.namespace import Namespace
 
@@ -56,6 +60,8 @@ _DEFAULT_GROUP = 128
 _REFUSAL_SHOWN_S = 300.0
 _NO_KEYS = "this agent has no keys; set its offload.key_directory and offload.master_key_file"
 _UNKNOWN, _NO_TABLES = BlockPast(), TablesDirectory()
+_CUSTOM_GROWTH, _CUSTOM_SPARE_BYTES = 2, 4096
+"""These bound the output of a custom step, whose name a reader learns only after decoding."""
 _log = logging.getLogger(__name__)
 
 
@@ -83,7 +89,8 @@ class _ReadySteps:
     def __init__(self, recipe: Recipe, *, undo: bool) -> None:
         quantise, compress, self.encrypt, checksum = recipe.names
         self.calibrated = recipe if recipe.is_calibrated else None
-        quantise = "" if self.calibrated else quantise
+        self.is_custom = quantise == CUSTOM
+        quantise = "" if self.calibrated or self.is_custom else quantise
         self.quantise = (
             (Step(quantise, undo, dtype=recipe.dtype, group=recipe.group),) if quantise else ()
         )
@@ -99,13 +106,15 @@ class _ReadySteps:
         """Return a block's greatest size before compression."""
         if self.calibrated:
             return HEAD_BYTES + nbytes
+        if self.is_custom:
+            return CUSTOM_NAME_BYTES + _CUSTOM_GROWTH * nbytes + _CUSTOM_SPARE_BYTES
         return (output_bound(self._sizing, nbytes) or 0) if self._sizing else nbytes
 
 
 @lru_cache(maxsize=256)
 def _undoing(packed: bytes) -> _ReadySteps:
     recipe = Recipe.unpack(packed)
-    if recipe.quantise and not recipe.is_calibrated:
+    if recipe.quantise not in ("", CUSTOM) and not recipe.is_calibrated:
         try:
             Step(recipe.quantise, group=recipe.group)
         except ConfigError:
@@ -123,6 +132,7 @@ class Pipeline:
         tables: TablesDirectory | None = None,
         calibration: Calibration | None = None,
         missing: MissingKeys | None = None,
+        customs: CustomSteps | None = None,
     ) -> None:
         """A calibrated step encodes with ``calibration``; decoding finds its own in ``tables``."""
         self.algorithms = tuple(filter(None, recipe.names))
@@ -132,6 +142,11 @@ class Pipeline:
         self._missing = missing or MissingKeys()
         self.note_use: Callable[[bytes], None] = lambda _key: None
         """Is told the key of each block that a calibrated step encodes or decodes."""
+        self._customs = customs or CustomSteps()
+        self._custom: GuardedStep | None = None
+        if is_custom(recipe.quantise):
+            self._custom = self._customs.for_pipeline(recipe.quantise)
+            recipe = replace(recipe, quantise=CUSTOM)
         self._steps, self.cipher = _ReadySteps(recipe, undo=False), cipher
         self.recipe = recipe
         self._with_compression = recipe.pack()
@@ -145,7 +160,7 @@ class Pipeline:
     def suits_threads(self) -> bool:
         """Whether the cipher threads can run the steps, and can have all keys that those need."""
         has_keys = not (self.cipher and self.recipe.encrypt) or self.cipher.suits_threads
-        return has_keys and not self.recipe.is_calibrated
+        return has_keys and not (self.recipe.is_calibrated or self._custom)
 
     def equip_threads(self) -> None:
         """Give the cipher threads a sealing key, if they can run this pipeline and need one."""
@@ -154,7 +169,10 @@ class Pipeline:
 
     def bound(self, nbytes: int) -> int:
         """Return the size of the largest frame for a block of ``nbytes``."""
-        return self._steps.added_bytes + self._steps.quantised_bytes(nbytes)
+        body_bytes = self._steps.quantised_bytes(nbytes)
+        if self._custom:
+            body_bytes = min(body_bytes, CUSTOM_NAME_BYTES + self._custom.bound(nbytes))
+        return self._steps.added_bytes + body_bytes
 
     @property
     def frame_bound(self) -> tuple[int, int]:
@@ -172,6 +190,8 @@ class Pipeline:
             body = _intermediates.take(_QUANTISED, steps.quantised_bytes(len(block)))
             body = body[: self._calibration.encode(steps.calibrated, block, past, body)]
             self.note_use(key)
+        if self._custom:
+            body = _custom_body(self._custom, block, self.bound(len(block)) - steps.added_bytes)
         body, packed, is_placed = self._shrink(body, place)
         if len(body) > room:
             raise OutputTooSmallError(
@@ -227,7 +247,7 @@ class Pipeline:
         if steps.checksum:
             frame = _without_checksum(steps, frame)
         out = target = out[:length]
-        if steps.quantise or steps.calibrated:
+        if steps.quantise or steps.calibrated or steps.is_custom:
             target = _intermediates.take(_QUANTISED, steps.quantised_bytes(length))
         body = self._body(steps, key, frame, target)
         if steps.compress:
@@ -235,6 +255,9 @@ class Pipeline:
         if steps.calibrated:
             self.note_use(key)
             return decode_body(self._tables, steps.calibrated, body, out)
+        if steps.is_custom:
+            self._undo_custom(body, out)
+            return _UNKNOWN, None
         if steps.quantise:
             body = out[: run_steps(steps.quantise, body, out)]
         if len(body) != length:
@@ -242,6 +265,19 @@ class Pipeline:
         if not (steps.encrypt or steps.compress or steps.quantise):
             out[:] = body
         return _UNKNOWN, None
+
+    def _undo_custom(self, body: Bytes, out: Bytes) -> None:
+        """A step's fault raises ``StepError``, which keeps the block for a mended step."""
+        name = body[:CUSTOM_NAME_BYTES].tobytes().rstrip(b"\0").decode("latin-1")
+        if not is_custom(name):
+            raise damaged("the name of its step is invalid")
+        step = self._customs.for_stored(name)
+        block = step.run(body[CUSTOM_NAME_BYTES:], b"", len(out), undo=True)
+        if len(block) != len(out):
+            error = StepError(f"the inverse of {name} has made {len(block)} of {len(out)} bytes")
+            step.note_failure(error)
+            raise error
+        out[:] = block
 
     def _body(self, steps: _ReadySteps, key: bytes, frame: Bytes, target: Bytes) -> Bytes:
         """Return the plain body. An uncompressed one is decrypted into ``target``."""
@@ -259,6 +295,14 @@ class Pipeline:
             self._missing.note_failure(data_key_id(key, frame), error.cause)
             raise
         return body
+
+
+def _custom_body(step: GuardedStep, block: Bytes, most_bytes: int) -> Bytes:
+    output = step.run(block, b"", most_bytes - CUSTOM_NAME_BYTES, undo=False)
+    body = _intermediates.take(_QUANTISED, CUSTOM_NAME_BYTES + len(output))
+    body.data[:CUSTOM_NAME_BYTES] = step.name.encode().ljust(CUSTOM_NAME_BYTES, b"\0")
+    body[CUSTOM_NAME_BYTES:] = output
+    return body
 
 
 def _without_checksum(steps: _ReadySteps, frame: Bytes) -> Bytes:
@@ -281,6 +325,7 @@ class Pipelines:
     ) -> None:
         """``tenant_steps`` has each tenant's pipeline, ``cold_steps`` its step for cold blocks."""
         self._tenant_steps = tenant_steps or {}
+        self.customs = CustomSteps(config.steps, self._tenant_steps.values())
         self._config, self.needed_keys = config, NeededKeys(nvme_directories)
         self.tables, self.cold_steps = TablesDirectory(config.tables_directory), cold_steps or {}
         self.on_use: dict[str, Callable[[bytes], None]] = {}
@@ -311,7 +356,8 @@ class Pipelines:
         # All entries count, so that one for a namespace cannot end its tenant's encryption.
         entries = (self._tenant_steps.get(name, "") for name in names_of(tenant))
         chosen = _merged(*entries, config.pipeline, asked)
-        dtype, group = _elements(namespace) if QUANTISE in chosen else (Recipe().dtype, 0)
+        has_elements = QUANTISE in chosen and not is_custom(chosen[QUANTISE])
+        dtype, group = _elements(namespace) if has_elements else (Recipe().dtype, 0)
         cipher = self._ciphers.of(tenant) if self._ciphers else None
         cold, calibration = next((e for e in names_of(tenant) if e in self.cold_steps), ""), None
         try:
@@ -321,7 +367,8 @@ class Pipelines:
                 steps = [each.partition(":")[0] for each in named]
                 calibration = self._calibration(steps, namespace, layout)
             recipe = Recipe(**chosen, dtype=dtype, group=group)
-            pipeline = Pipeline(recipe, cipher, self.tables, calibration, self.needed_keys.missing)
+            missing = self.needed_keys.missing
+            pipeline = Pipeline(recipe, cipher, self.tables, calibration, missing, self.customs)
             pipeline.note_use = self.on_use.get(cold, pipeline.note_use)
             pipeline.bound(namespace.block_bytes)
             if ENCRYPT in chosen:
@@ -375,11 +422,12 @@ class Pipelines:
         self._refusal = 0.0, ""
 
     def causes(self) -> dict[str, str]:
-        """Return the conditions of the keys and the tables."""
+        """Return the conditions of the keys, the tables and the custom steps."""
         until_s, cause = self._refusal
         refused = {"keys_refused": cause} if time.monotonic() < until_s else {}
         full = self._ciphers.customers.causes() if self._ciphers else {}
-        return (self.needed_keys.causes() or refused) | self.tables.causes() | full
+        of_steps = self.tables.causes() | self.customs.causes()
+        return (self.needed_keys.causes() or refused) | of_steps | full
 
 
 def _merged(*texts: str) -> dict[str, str]:

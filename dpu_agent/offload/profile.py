@@ -66,6 +66,10 @@ class Accelerators:
         self._free_at_s: dict[Way, float] = defaultdict(float)
         self._lock = threading.Lock()
 
+    def add_ways(self, ways: Iterable[Way]) -> None:
+        """Offer steps that run on the cores, and so have no modelled rate."""
+        self.bytes_per_s |= dict.fromkeys(ways, 0.0)
+
     def operations(self) -> list[OffloadOperation]:
         """Describe each accelerator for GetCapabilities."""
         return [
@@ -85,7 +89,7 @@ class Accelerators:
         if not self.model_rates:
             return 0.0
         with self._lock:
-            for way in filter(self.bytes_per_s.__contains__, ways):
+            for way in filter(self.bytes_per_s.get, ways):
                 begun_s = max(begun_s, self._free_at_s[way]) + nbytes / self.bytes_per_s[way]
                 self._free_at_s[way] = begun_s
         return begun_s - time.monotonic()

@@ -24,7 +24,7 @@ from dpu_agent.offload.batches import NOTHING, Move, OffloadBatch, item_batches
 from dpu_agent.offload.cipher_threads import CipherThreads, has_kernels, word_of
 from dpu_agent.offload.lane_pools import LanePools, OpenPool
 from dpu_agent.offload.pipelines import Pipeline
-from dpu_agent.offload.work import WORK_OF, Means, Work
+from dpu_agent.offload.work import Means, Work, work_of
 from kvlane.base.system.processors import keep_apart
 from kvlane.errors import KvlaneError
 from kvlane.kernels.native.records import NULL
@@ -106,7 +106,7 @@ class OffloadServer:
 
     def take(self, command: OffloadedCommand) -> None:
         """Cut a command into batches, and start as many as there are free workspaces."""
-        work = WORK_OF[command.opcode](command, self.pipelines[command.session_id], self._means)
+        work = work_of(command, self.pipelines[command.session_id], self._means)
         batches = item_batches(work)
         starts_ciphers = self._ciphers is None and self._suits_ciphers(work) and has_kernels()
         if starts_ciphers or any(batch.is_long not in self._pools.opened for batch in batches):

@@ -1,4 +1,4 @@
-"""The three kinds of offloaded commands: a job, a STORE through a pipeline, a RETRIEVE of frames.
+"""The offloaded commands: a job, a STORE through a pipeline, a RETRIEVE of frames or with a step.
 
 A command is a list of items. Each item is read from the host, computed in a thread, concluded in
 the lane, and written to the host. ``compute`` changes only its item and its workspace. So a session
@@ -20,6 +20,7 @@ from dpu_agent.data._capsule_kernels import WHOLE
 from dpu_agent.data.cipher.frame_mark import MARK_BYTES, mark_of
 from dpu_agent.data.cipher.offloaded import DONE_PAIR, OffloadedCommand
 from dpu_agent.offload.calibrated import BlockPast
+from dpu_agent.offload.custom_steps import CustomSteps
 from dpu_agent.offload.frames import damaged, is_self_checking, plain_length
 from dpu_agent.offload.missing_keys import ForeignKeyError
 from dpu_agent.offload.pipelines import Pipeline
@@ -29,11 +30,12 @@ from dpu_agent.offload.summing import crc32_of
 from dpu_agent.offload.workspace_pool import AgentPools
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
 from kvlane.codecs.run import run_steps
-from kvlane.codecs.steps import QUANTISE, unpack_steps
+from kvlane.codecs.steps import CUSTOM, QUANTISE, Step, unpack_steps
 from kvlane.errors import (
     AuthenticationError,
     CodecError,
     ConfigError,
+    MissingStepError,
     MissingTablesError,
     OutputTooSmallError,
     StorageError,
@@ -77,6 +79,7 @@ class Means:
     max_block_bytes: int
     counts: Counter[str]
     pools: AgentPools
+    customs: CustomSteps
 
 
 class Work:
@@ -116,32 +119,40 @@ class Work:
         result["checksum"] = item.checksum
 
 
+def _steps_in(packed: bytes, means: Means) -> list[Step]:
+    """Return a command's steps, or none unless the agent offers them all."""
+    try:
+        steps = unpack_steps(packed)
+    except ConfigError:
+        return []
+    are_offered = all((e.algorithm, e.undo) in means.accelerators.bytes_per_s for e in steps)
+    return [*map(means.customs.defined, steps)] if are_offered else []
+
+
 class JobWork(Work):
     """OFFLOAD: run the capsule's steps over each pair of source and target."""
 
     def __init__(self, command: OffloadedCommand, pipeline: Pipeline, means: Means) -> None:
         super().__init__(command, pipeline, means)
-        try:
-            self._steps = unpack_steps(self._keys.tobytes())
-        except ConfigError:
-            self._steps = ()
+        self._steps = _steps_in(self._keys.tobytes(), means)
         self.ways = [(step.algorithm, step.undo) for step in self._steps]
 
     @property
     def suits_threads(self) -> bool:
-        """Whether the steps are valid and lossless."""
-        return bool(self._steps) and all(step.kind != QUANTISE for step in self._steps)
+        """Whether the steps are offered, lossless and built in."""
+        return bool(self._steps) and all(
+            step.kind not in (QUANTISE, CUSTOM) for step in self._steps
+        )
 
     def items(self) -> Iterator[WorkItem]:
         """List the pairs, without those that cipher threads have done or that pad the capsule."""
         offered, statuses = self.means.accelerators, self.command.results["status"].tolist()
-        is_offered = self.ways and all(way in offered.bytes_per_s for way in self.ways)
         for position in range(1, len(self._ranges), 2):
             source, target = self._ranges[position - 1 : position + 1]
             item = WorkItem(position, source, target, min(target.length, offered.max_buffer_bytes))
             if statuses[position - 1] or statuses[position]:
                 item.status = KeyStatus.BAD_REGION
-            elif not is_offered or source.length > offered.max_buffer_bytes:
+            elif not self._steps or source.length > offered.max_buffer_bytes:
                 item.status = KeyStatus.UNSUPPORTED
             if (any(source) or any(target)) and self.slots[position] != DONE_PAIR:
                 yield item
@@ -221,7 +232,8 @@ class RetrieveWork(Work):
     def __init__(self, command: OffloadedCommand, pipeline: Pipeline, means: Means) -> None:
         super().__init__(command, pipeline, means)
         self.ways = [(name, True) for name in reversed(pipeline.algorithms)]
-        self._frames: set[int] = set()
+        self._frames: dict[int, int] = {}
+        """The plain length of each frame, by its position."""
         self._without_tables: set[int] = set()
         self._foreign: set[int] = set()
 
@@ -239,13 +251,18 @@ class RetrieveWork(Work):
                     item.status = KeyStatus.ABORTED
                 yield item
 
+    def _plain_bytes(self, item: WorkItem) -> int:
+        """Return the length of an item's block, and note it if it is a frame."""
+        slots, slot = self.means.slots, self.slots[item.position]
+        head = slots.read(slot, _HEADER_BYTES)
+        if head[:MARK_BYTES].tobytes() != mark_of(self._keys[item.position].tobytes()):
+            return slots.length(slot)
+        self._frames[item.position] = nbytes = plain_length(head)
+        return nbytes
+
     def _measure(self, item: WorkItem) -> None:
-        slots, slot, part = self.means.slots, self.slots[item.position], self.command.part_offset
-        head, item.room = slots.read(slot, _HEADER_BYTES), slots.length(slot)
-        if head[:MARK_BYTES].tobytes() == mark_of(self._keys[item.position].tobytes()):
-            self._frames.add(item.position)
-            item.room = plain_length(head)
-        wanted = item.target.length
+        item.room = self._plain_bytes(item)
+        part, wanted = self.command.part_offset, item.target.length
         item.start, item.length = (0, item.room) if part == WHOLE else (part, wanted)
         if item.room > self.means.max_block_bytes:
             item.status = KeyStatus.ABORTED
@@ -257,12 +274,17 @@ class RetrieveWork(Work):
         source = self.means.slots.read(self.slots[item.position])
         if item.position not in self._frames:
             out[:], item.checksum = source, self._sums[item.position]
-            return
+        elif self._decode(item, source, out):
+            item.checksum = crc32_of(out.data)
+
+    def _decode(self, item: WorkItem, source: Bytes, out: Bytes) -> bool:
+        """Decode a frame, or give its item another status and return False."""
         try:
             if not is_self_checking(source) and crc32_of(source.data) != self._sums[item.position]:
                 raise damaged("it has changed since it was stored")
             self.pipeline.decode(self._keys[item.position].tobytes(), source, out)
-            item.checksum = crc32_of(out.data)
+        except MissingStepError:
+            item.status, item.length = KeyStatus.UNSUPPORTED, 0
         except CodecError:
             item.status, item.length = KeyStatus.NOT_FOUND, 0
         except MissingTablesError:  # the block stays, since they may come back
@@ -271,6 +293,7 @@ class RetrieveWork(Work):
         except ForeignKeyError:
             self._foreign.add(item.position)
             item.status, item.length = KeyStatus.NOT_FOUND, 0
+        return not item.status
 
     def conclude(self, item: WorkItem, out: Bytes) -> None:
         """Note a block that cannot be decoded. Once it is deleted, a host can store it again."""
@@ -284,7 +307,46 @@ class RetrieveWork(Work):
         super().conclude(item, out)
 
 
-WORK_OF: dict[int, Callable[[OffloadedCommand, Pipeline, Means], Work]] = {
+class ApplyWork(RetrieveWork):
+    """RETRIEVE with a step: decode each block, and return the step's output for it."""
+
+    def __init__(self, command: OffloadedCommand, pipeline: Pipeline, means: Means) -> None:
+        super().__init__(command, pipeline, means)
+        steps = _steps_in(command.step, means)
+        self._steps = steps if [step.kind for step in steps] == [CUSTOM] else []
+
+    @property
+    def suits_threads(self) -> bool:
+        """They run no custom step."""
+        return False
+
+    def _measure(self, item: WorkItem) -> None:
+        item.room = min(item.target.length, self.means.accelerators.max_buffer_bytes)
+        if not self._steps:
+            item.status = KeyStatus.UNSUPPORTED
+        elif self._plain_bytes(item) > self.means.max_block_bytes:
+            item.status = KeyStatus.ABORTED
+
+    def compute(self, item: WorkItem, source: Bytes, out: Bytes) -> None:
+        """The step reads a raw block in its slot."""
+        block = source = self.means.slots.read(self.slots[item.position])
+        if item.position in self._frames:
+            block = np.empty(self._frames[item.position], np.uint8)
+            if not self._decode(item, source, block):
+                return
+        try:
+            item.length = run_steps(self._steps, block, out)
+            item.checksum = crc32_of(out[: item.length].data)
+        except OutputTooSmallError:
+            item.status = KeyStatus.BAD_LENGTH
+
+
+def work_of(command: OffloadedCommand, pipeline: Pipeline, means: Means) -> Work:
+    """Return the work for a command."""
+    return (ApplyWork if command.step else _WORK_OF[command.opcode])(command, pipeline, means)
+
+
+_WORK_OF: dict[int, Callable[[OffloadedCommand, Pipeline, Means], Work]] = {
     Opcode.OFFLOAD: JobWork,
     Opcode.STORE: StoreWork,
     Opcode.RETRIEVE: RetrieveWork,

@@ -9,7 +9,13 @@ from numpy.typing import NDArray
 
 from host_driver.command_queue.records import JOB, Job
 from kvlane.capsule import HEADER_BYTES, TRACE_AT, TRACE_BYTES
-from kvlane.kernels._header_kernels import CommandHeader, Descriptor, descriptor_at, write_header
+from kvlane.kernels._header_kernels import (
+    CommandHeader,
+    Descriptor,
+    command_header_at,
+    descriptor_at,
+    write_header,
+)
 from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import accessor, array_accessor, copy, words_at
 from kvlane.kernels.native.records import NULL, Address
@@ -61,6 +67,11 @@ def write_command(
         _write_descriptors(out + HEADER_BYTES + count * KEY_BYTES, job, start, count)
     kind = job.opcode, job.command_flags, job.part_offset
     length = write_header(out, kind, command_id, session, count, described)
+    if job.step != NULL:
+        check(length + job.part_offset <= MAX_CAPSULE_BYTES)
+        copy(out + length, job.step, job.part_offset)
+        length += job.part_offset
+        command_header_at(out, 0).length = length
     check(length <= MAX_CAPSULE_BYTES)
     if job.trace_ids != NULL:
         copy(out + TRACE_AT, job.trace_ids, TRACE_BYTES)

@@ -58,7 +58,7 @@ class JobKeys(NamedTuple):
 class Job:
     """A JOB record with the memory that it names, which must outlive its commands."""
 
-    __slots__ = ("_call_keys", "_kept", "_record", "address", "staged_addr")
+    __slots__ = ("_call_keys", "_kept", "_record", "_step", "address", "staged_addr")
 
     def __init__(
         self,
@@ -85,6 +85,13 @@ class Job:
     def carry_trace(self, address: int) -> None:
         """Have each command carry the ids at this address, which the operation keeps."""
         self._record[_FIELDS.index("trace_ids")] = address
+
+    def carry_step(self, packed: bytes) -> None:
+        """Have each command of a RETRIEVE carry a step."""
+        self._step = np.frombuffer(packed, np.uint8)
+        self._record[_FIELDS.index("step")] = self._step.ctypes.data
+        self._record[_FIELDS.index("command_flags")] = CommandFlags.STEP
+        self._record[_FIELDS.index("part_offset")] = len(packed)
 
     def name_call(self, keys: KeyArray) -> None:
         """Show the kernels all keys of the operation, of which the job may have only some."""
@@ -123,10 +130,10 @@ def _one_span(count: int) -> NDArray[np.int64]:
     return np.array([[0, count]], np.int64)
 
 
-def full_spans(count: int) -> NDArray[np.int64]:
+def full_spans(count: int, most_keys: int = MAX_KEYS_PER_CAPSULE) -> NDArray[np.int64]:
     """Spans of ``count`` keys in as few commands as they fit."""
-    if 0 < count <= MAX_KEYS_PER_CAPSULE:
+    if 0 < count <= most_keys:
         return _one_span(count)
-    starts = np.arange(0, count, MAX_KEYS_PER_CAPSULE, dtype=np.int64)
-    stops = np.minimum(starts + MAX_KEYS_PER_CAPSULE, count)
+    starts = np.arange(0, count, most_keys, dtype=np.int64)
+    stops = np.minimum(starts + most_keys, count)
     return np.ascontiguousarray(np.stack((starts, stops), axis=1))

@@ -29,6 +29,7 @@ class Job:
     lengths: Address[int]  # the blocks' lengths
     checksums: Address[np.uint32]  # or NULL
     tokens: Address[np.uint32]  # the blocks' positions plus 1, or NULL
+    step: Address[bytes]  # the part_offset bytes that follow a RETRIEVE's descriptors, or NULL
     results: Address[Any]  # JobKeys.results
     spans: Address[int]  # JobKeys.spans
     span_count: int

@@ -60,7 +60,7 @@ from host_driver.results import RetrieveResult, StoreResult
 from host_driver.tracing import CallSpans
 from kvlane.capsule import Mark
 from kvlane.cluster.v1.cluster_pb2 import ListMembersResponse
-from kvlane.codecs.steps import needs_tables
+from kvlane.codecs.steps import Step, needs_tables, pack_steps
 from kvlane.control.v1 import control_pb2
 from kvlane.errors import ConfigError, KvlaneError, SessionError, TransferError
 from kvlane.namespace import Namespace
@@ -168,6 +168,14 @@ class Session:
         """A RETRIEVE of ``keys[i]`` into ``into[i]``, or of the part of each from ``offset`` on."""
         listed = listed_buffers(into, self.namespace, offset)
         return self._transfer(RetrieveOperation, keys, listed, "into", part_offset=offset)
+
+    def apply(self, step: Step, keys: Keys, into: BlockList) -> Operation[RetrieveResult]:
+        """A RETRIEVE of a custom step's output for each block."""
+        if self.jobs.offered.find(step.algorithm, undo=step.undo) is None:
+            raise ConfigError(f"the agent lacks the step {step.algorithm}; see its offload.steps")
+        transfer = self._transfer(RetrieveOperation, keys, into, "into")
+        transfer.step = pack_steps([step])
+        return transfer
 
     def store_listed(self, keys: Keys, blocks: BlockList) -> Operation[StoreResult]:
         """A STORE of blocks of any length, as a conversation has them."""

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from host_driver.config import DriverConfig
 from host_driver.offload.capabilities import pipeline_root
-from kvlane.codecs.steps import DTYPES, QUANTISE, parse_pipeline
+from kvlane.codecs.steps import DTYPES, QUANTISE, is_custom, parse_pipeline
 from kvlane.errors import ConfigError
 from kvlane.keys import root_key
 from kvlane.namespace import Namespace
@@ -27,7 +27,7 @@ def with_pipeline(config: DriverConfig, pipeline: str) -> DriverConfig:
 
 
 def quantiser_of(pipeline: str) -> str:
-    """Return the pipeline's lossy step, or "" if it has none."""
+    """Return the pipeline's lossy or custom step, or "" if it has none."""
     return parse_pipeline(pipeline).get(QUANTISE, "")
 
 
@@ -43,7 +43,8 @@ def engine_root(namespace: Namespace, salt: bytes, pipeline: str) -> bytes:
 
 def require_quantisable(namespace: Namespace, pipeline: str) -> None:
     """Refuse to quantise blocks that do not consist of 16-bit floats."""
-    if (step := quantiser_of(pipeline)) and element_type(namespace) not in DTYPES:
+    step = quantiser_of(pipeline)
+    if step and not is_custom(step) and element_type(namespace) not in DTYPES:
         raise ConfigError(
             f"{step} quantises only {' or '.join(DTYPES)}, but this cache's kv_dtype is "
             f"{element_type(namespace) or 'not set'}; choose such a type, or remove {step} from "

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import logging
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -18,11 +19,18 @@ from host_driver.results import bytes_of
 from kvlane.capsule import KeyStatus
 from kvlane.codecs.run import Bytes, run_steps, warm_up
 from kvlane.codecs.steps import ENCRYPT, Step
-from kvlane.errors import AuthenticationError, CodecError, KvlaneError, OutputTooSmallError
+from kvlane.errors import (
+    AuthenticationError,
+    CodecError,
+    KvlaneError,
+    OutputTooSmallError,
+    StepError,
+)
 
 _THREADS = 2
 _encryption = functools.cache(functools.partial(import_module, "kvlane.codecs.encryption"))
 """Its library is imported at the first use."""
+_logger = logging.getLogger(__name__)
 
 
 class HostFallback:
@@ -121,4 +129,7 @@ def _run_buffer(request: OffloadRequest, index: int) -> KeyStatus:
         return KeyStatus.BAD_LENGTH
     except CodecError:
         return KeyStatus.BAD_DATA
+    except StepError as error:
+        _logger.warning("kvlane: %s", error, exc_info=error.__cause__)
+        return KeyStatus.STEP_FAILED
     return KeyStatus.OK

@@ -7,13 +7,13 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from host_driver.operations.buffers import BlockList, Blocks, block_list
+from host_driver.operations.buffers import BlockList, Blocks, Keys, block_list, key_array
 from host_driver.operations.typed_buffers import require_type, typed
-from host_driver.results import OffloadResult, bytes_of
+from host_driver.results import OffloadResult, RetrieveResult, bytes_of
 from kvlane.capsule import KeyStatus
 from kvlane.codecs.element_types import recorded_type
 from kvlane.codecs.run import output_bound
-from kvlane.codecs.steps import DTYPES, QUANTISE, Step, pack_steps
+from kvlane.codecs.steps import CUSTOM, DTYPES, QUANTISE, Step, pack_steps
 from kvlane.errors import AuthenticationError, ConfigError, KvlaneError
 from kvlane.limits import MAX_BLOCK_BYTES
 
@@ -29,7 +29,9 @@ def listed_steps(steps: Steps) -> tuple[Step, ...]:
     listed = tuple(steps) if type(steps) is list or isinstance(steps, Sequence) else (steps,)
     for step in listed:
         if type(step) is not Step:
-            raise ConfigError("steps has an item that is no Step; pass [Step('zstd')] or the like")
+            raise ConfigError(
+                "steps has an item that is no Step; pass [Step('zstd')], or a custom step's step()"
+            )
     return listed
 
 
@@ -113,6 +115,24 @@ class OffloadRequest:
         self.statuses[self.statuses == UNSUPPORTED] = ABORTED
         error.results = self.result()
         raise error
+
+
+def applied_targets(step: Step, keys: Keys, into: Blocks | None) -> BlockList:
+    """Check the arguments of ``apply``."""
+    if type(step) is not Step or step.kind != CUSTOM:
+        raise ConfigError("apply takes a custom step; pass its step(), or Step('NAME@VERSION')")
+    if into is None:
+        bound = output_bound([step], 0)
+        if not bound or bound != output_bound([step], MAX_BLOCK_BYTES):
+            raise ConfigError("the outputs' size is unknown here; pass buffers for them as into")
+        into = np.zeros((len(key_array(keys)), bound), np.uint8)
+    return block_list(into, name="into", writable=True)
+
+
+def applied_result(retrieved: RetrieveResult, targets: BlockList) -> OffloadResult:
+    """Return the result of ``apply``."""
+    lengths, on_host = retrieved.lengths * retrieved.ok, np.zeros(len(targets), np.bool_)
+    return OffloadResult(retrieved.statuses, lengths, on_host, targets.owners)
 
 
 def _new_outputs(steps: Sequence[Step], sources: BlockList) -> Blocks:

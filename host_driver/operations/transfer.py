@@ -15,8 +15,8 @@ from host_driver.regions.block_kernels import mark_mismatches
 from host_driver.regions.block_threads import ONE_THREAD, BlockThreads
 from host_driver.regions.staging import ALIGNMENT_BYTES, Staging
 from host_driver.results import RetrieveResult, StoreResult
-from kvlane.capsule import KEY_RESULT, CommandFlags, KeyStatus, Opcode
-from kvlane.limits import MAX_KEYS_PER_CAPSULE, MAX_MAPPED_BYTES
+from kvlane.capsule import KEY_RESULT, CommandFlags, KeyArray, KeyStatus, Opcode
+from kvlane.limits import MAX_APPLIED_KEYS, MAX_KEYS_PER_CAPSULE, MAX_MAPPED_BYTES
 
 _ABORTED = int(KeyStatus.ABORTED)
 _NO_FLAGS = CommandFlags(0)
@@ -49,6 +49,8 @@ class Transfer[T](Operation[T]):
 
     patience_ms = 0
     """The longest wait of a STORE for room; 0 leaves it to the agent."""
+    step = b""
+    """The packed step whose outputs a RETRIEVE gets in the place of the blocks."""
     _part: Transfer[T] | None = None
     """The last result of ``part``."""
 
@@ -102,7 +104,7 @@ class Transfer[T](Operation[T]):
             part_offset=self._part_offset,
             results=self._results[span],
         )
-        part.patience_ms, self._part = self.patience_ms, part
+        part.patience_ms, part.step, self._part = self.patience_ms, self.step, part
         if self.is_cancelled:  # after the assignment, which ``cancel`` reads after setting this
             part.cancel()
         return part
@@ -133,8 +135,7 @@ class Transfer[T](Operation[T]):
         count = len(self.keys)
         addrs, lengths = self._blocks.addrs, self._blocks.lengths
         moves = Moves(addrs, self._rkeys, lengths, self._sums(addrs, lengths), self._tokens)
-        batch = JobKeys(self.keys, full_spans(count), self._results)
-        job = self._opened(Job(self.opcode, batch, moves, self._flags, self._offset_field))
+        job = self._job(self.keys, self._results, moves)
         self._spans_of[job] = slice(0, count)
         self._next_key = count
         return job
@@ -155,15 +156,23 @@ class Transfer[T](Operation[T]):
             self._fill(addrs[staged], self._blocks.addrs[span][staged], lengths[staged])
         elif room:
             return None
-        batch = JobKeys(self.keys[span], full_spans(len(addrs)), self._results[span])
         moves = Moves(addrs, rkeys, lengths, self._sums(addrs, lengths), self._tokens[span])
-        job = self._opened(Job(self.opcode, batch, moves, self._flags, self._offset_field))
+        job = self._job(self.keys[span], self._results[span], moves)
         job.staged_addr = staged_addr
         self._spans_of[job] = span
         if staged_addr is not None:
             self._addrs_of[job] = addrs
         self._next_key = span.stop
         return job
+
+    def _job(self, keys: KeyArray, results: NDArray[np.void], moves: Moves) -> Job:
+        spans = full_spans(len(keys), MAX_APPLIED_KEYS if self.step else MAX_KEYS_PER_CAPSULE)
+        job = Job(
+            self.opcode, JobKeys(keys, spans, results), moves, self._flags, self._offset_field
+        )
+        if self.step:
+            job.carry_step(self.step)
+        return self._opened(job)
 
     @property
     def _flags(self) -> CommandFlags:

@@ -9,7 +9,7 @@ import numpy as np
 
 from kvlane.codecs.cache_layout import CacheLayout
 from kvlane.codecs.element_types import quantisable_type
-from kvlane.codecs.steps import DTYPES, QUANTISE, parse_pipeline
+from kvlane.codecs.steps import DTYPES, QUANTISE, is_custom, parse_pipeline
 from kvlane.errors import ConfigError
 from kvlane.namespace import Namespace
 
@@ -43,8 +43,8 @@ def require_type(arrays: Any, name: str, wanted: str, setting: str) -> None:
 
 def quantised_type(namespace: Namespace, pipeline: str) -> str:
     """Return the type as which a pipeline reads a namespace's blocks; "" if it is lossless."""
-    is_lossy = pipeline and QUANTISE in parse_pipeline(pipeline)
-    return quantisable_type(namespace.kv_dtype) if is_lossy else ""
+    step = pipeline and parse_pipeline(pipeline).get(QUANTISE)
+    return quantisable_type(namespace.kv_dtype) if step and not is_custom(step) else ""
 
 
 def require_stored_type(arrays: Any, quantised: str) -> None:

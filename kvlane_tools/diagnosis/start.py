@@ -15,6 +15,7 @@ from dpu_agent.config import AgentConfig
 from dpu_agent.core.agent_memory import lanes_of
 from dpu_agent.core.feature import Check
 from dpu_agent.core.open_tiers import top_shape
+from dpu_agent.offload.custom_steps import CustomSteps
 from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.key_service import MasterKeyFile, open_key_service
 from dpu_agent.offload.needed_keys import NeededKeys
@@ -129,6 +130,9 @@ def _audit_log(config: AgentConfig) -> None:
 
 def _offload(config: AgentConfig) -> Iterator[Check]:
     yield "profile", partial(Accelerators, config.offload.profile, model_rates=False)
+    pipelines = config.tenant_table().pipelines.values()
+    if config.offload.steps or any("@" in each for each in pipelines):
+        yield "steps", partial(CustomSteps, config.offload.steps, pipelines)
     if config.offload.tables_directory:
         yield "tables", partial(TablesDirectory, config.offload.tables_directory)
     yield "stored keys", partial(_needed_keys, config)

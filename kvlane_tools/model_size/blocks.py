@@ -17,6 +17,7 @@ from kvlane.codecs.steps import (
     STRONG,
     Step,
     calibrated_step,
+    is_custom,
     needs_tables,
     nominal_bits,
     parse_pipeline,
@@ -77,7 +78,8 @@ class CacheSize:
 
 def size_of(model: ModelLayers, setup: EngineSetup) -> CacheSize:
     """Size a model's cache; raise ``ConfigError`` if the model cannot be served that way."""
-    parse_pipeline(setup.pipeline)
+    if is_custom(step := parse_pipeline(setup.pipeline).get(QUANTISE, "")):
+        raise ConfigError(f"the sizes that the custom step {step} makes are unknown; leave it out")
     engine = "vllm" if model.model_type in families.ONLY_IN_VLLM else setup.engine
     cache = rank_cache_of(model, engine, setup.ranks, setup.kv_dtype)
     if setup.engine == "transformers" and setup.ranks > 1:

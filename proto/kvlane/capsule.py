@@ -4,7 +4,7 @@ A command is one SEND from host to agent, a response one SEND back. All numbers 
 little-endian, as in NVMe, whose Key Value command set lends the opcodes. The layout is
 drawn byte by byte in docs/internals/protocol.md; the dtypes below are its single source.
 
-    command  = header (64) | key (32) x key_count | descriptor (24) x descriptor_count
+    command  = header (64) | key (32) x key_count | descriptor (24) x descriptor_count | step
     response = header (64) | results, by opcode (see ``results_nbytes``)
 """
 
@@ -65,10 +65,14 @@ class CommandFlags(IntFlag):
     """STORE: answer when the blocks survive a crash of the agent; they are never evicted."""
     PART = 4
     """RETRIEVE: fill each buffer with its block's bytes from ``part_offset`` on."""
+    STEP = 8
+    """RETRIEVE: fill each buffer with a step's output for its block. The step follows the
+    descriptors, and has ``part_offset`` bytes."""
 
 
 NO_FLAGS = CommandFlags(0)
 KNOWN_FLAGS = int(CommandFlags.CHECKSUM | CommandFlags.PERSISTENT | CommandFlags.PART)
+"""The flags that any command may have. ``STEP`` stands alone, and only in a RETRIEVE."""
 
 
 class Mark(IntEnum):
@@ -156,7 +160,10 @@ class KeyStatus(IntEnum):
     BAD_DATA = 10
     """A job's source is damaged, or it or a stored block has the wrong shape for a step."""
     UNSUPPORTED = 11
-    """OFFLOAD: the steps are invalid, or the agent lacks one, or a buffer exceeds its limit."""
+    """OFFLOAD: the steps are invalid, or the agent lacks one, or a buffer exceeds its limit.
+    RETRIEVE: the agent lacks a custom step that the command or the block names."""
+    STEP_FAILED = 12
+    """A custom step has raised an exception, returned no valid length, or not returned in time."""
 
 
 COMMAND_HEADER = np.dtype(
@@ -367,15 +374,18 @@ def parse_command(data: NDArray[np.uint8]) -> Command:
         )
     if opcode not in _OPCODES:
         raise refuse(CommandStatus.BAD_OPCODE, f"opcode 0x{opcode:02x} is unknown")
-    if int(header["flags"]) & ~KNOWN_FLAGS:
-        raise refuse(CommandStatus.BAD_FLAGS, f"unknown flags 0x{int(header['flags']):04x}")
+    flags = int(header["flags"])
+    has_step = opcode == Opcode.RETRIEVE and flags == CommandFlags.STEP
+    step_bytes = int(header["part_offset"]) * has_step
+    if flags & ~KNOWN_FLAGS and not step_bytes:
+        raise refuse(CommandStatus.BAD_FLAGS, f"unknown flags 0x{flags:04x}")
     wanted = key_count if opcode in _HAS_DESCRIPTORS else 0
     if not 0 < key_count <= MAX_KEYS_PER_CAPSULE or descriptor_count != wanted:
         raise refuse(
             CommandStatus.BAD_COUNT,
             f"{key_count} keys with {descriptor_count} descriptors for opcode 0x{opcode:02x}",
         )
-    length = command_nbytes(key_count, descriptor_count)
+    length = command_nbytes(key_count, descriptor_count) + step_bytes
     if int(header["length"]) != length or len(data) != length or length > MAX_CAPSULE_BYTES:
         raise refuse(
             CommandStatus.BAD_LENGTH,
@@ -386,11 +396,11 @@ def parse_command(data: NDArray[np.uint8]) -> Command:
         opcode=Opcode(opcode),
         command_id=command_id,
         session=int(header["session"]),
-        flags=CommandFlags(int(header["flags"])),
+        flags=CommandFlags(flags),
         priority=int(header["priority"]),
         part_offset=int(header["part_offset"]),
         keys=data[HEADER_BYTES:end].reshape(key_count, KEY_BYTES),
-        descriptors=data[end:length].view(DESCRIPTOR).view(np.recarray),
+        descriptors=data[end : length - step_bytes].view(DESCRIPTOR).view(np.recarray),
     )
 
 

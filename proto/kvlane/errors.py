@@ -176,6 +176,14 @@ class OutputTooSmallError(CodecError):
     """A step's output does not fit its buffer."""
 
 
+class StepError(KvlaneError):
+    """A custom step has raised an exception, returned no valid length, or not returned in time."""
+
+
+class MissingStepError(StepError):
+    """A stored block has passed a custom step that the agent lacks."""
+
+
 class ProgramFailedError(KvlaneError):
     """A test's program has ended too early, or with a status other than 0."""
 

@@ -89,6 +89,13 @@ MAX_DEFAULT_SLOTS = 1 << 22
 MAX_STEPS = 8
 """The most steps of one offload job."""
 MAX_AAD_BYTES = 1024
+MAX_CUSTOM_STEPS = 64
+MAX_STEP_ARGUMENT_BYTES = 16 << 10
+"""The arguments of a call's custom steps together. They travel in each of its capsules."""
+MAX_APPLIED_KEYS = 128
+"""The keys of a RETRIEVE with a step. Its blocks stay pinned until the last has passed the step."""
+MAX_STEP_RATIO = 16
+MAX_STEP_TIMEOUT_MS = 600_000
 MAX_OFFLOAD_THREADS = 6
 MAX_PIPELINE_SHRINK = 16
 """A block that passes a pipeline may be so many times as large as ``store.block_bytes``."""

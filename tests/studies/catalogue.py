@@ -22,7 +22,7 @@ from tests.studies.data_path import (
 from tests.studies.features import cluster, conversations, lmcache_l2, nvmeof, security
 from tests.studies.nic import fabric, perftest
 from tests.studies.ranks import study as ranks
-from tests.studies.steps import offload
+from tests.studies.steps import custom, offload
 from tests.studies.storage import (
     durability,
     index,
@@ -73,6 +73,7 @@ STUDIES: Mapping[str, Callable[[int, Progress], Printable]] = {
     charts.NAME: charts.run,
     breakdown.BREAKDOWN: breakdown.run,
     first_start.NAME: first_start.run,
+    custom.NAME: custom.run,
     ranks.NAME: ranks.run,
     scale.NAME: scale.run,
 }

@@ -41,6 +41,8 @@ class OffloadedCommand:
     finish: Callable[[], None]
     """Gives the command the input MOVED."""
     tenant: str = ""
+    step: bytes = b""
+    """The packed step of a RETRIEVE that has one."""
     use_ciphers: Callable[[Address[Ciphers], Address[Keyring], int], None] = lambda *_: None
     """Gives the session's later commands to cipher threads; the arguments are those fields."""
 

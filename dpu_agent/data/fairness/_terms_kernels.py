@@ -62,6 +62,7 @@ def ask_quota(serving: Serving, connection: Connection, command: Command, now: i
         return START
     quota = quota_at(connection.quota, 0)
     offloads = command.opcode == Opcode.OFFLOAD.value or connection.has_pipeline != 0
+    offloads = offloads or capsules.has_step(command)
     verdict = ask(quota, command, offloads, _has_room(serving, connection, command), now)
     if verdict == START:
         command.quota = connection.quota

@@ -64,6 +64,10 @@ _MEANINGS = {
             "where a block's tokens are not known"
         ),
     },
+    "Custom steps": {
+        "kvlane_step_calls_total step outcome": "buffers and blocks, `ok` or `failed`",
+        "kvlane_step_seconds_total step": "time of those calls",
+    },
     "Bytes moved": {
         "kvlane_host_bytes_total namespace direction": "payload `stored` or `retrieved` by hosts",
         "kvlane_tier_moved_bytes_total tier direction": (

@@ -164,6 +164,10 @@ class AgentCollector(Collector):
         page.add("kvlane_sessions", figures.sessions)
         for labels, sessions in figures.transports.items():
             page.add("kvlane_namespace_sessions", sessions, *labels)
+        for labels, calls in figures.step_calls.items():
+            page.add("kvlane_step_calls_total", calls, *labels)
+        for step, spent_ns in figures.step_ns.items():
+            page.add("kvlane_step_seconds_total", spent_ns / 1e9, step)
         page.add("kvlane_draining", int(figures.draining))
         for name in REMEDIES:
             page.add("kvlane_condition", int(name in figures.conditions), name)

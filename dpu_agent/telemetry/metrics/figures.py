@@ -104,5 +104,8 @@ class AgentFigures:
     """The number of sampled evictions and the sum of their ages in seconds, from the top tier."""
     saved_tokens: Mapping[str, int] = field(default_factory=dict)
     """By name, for those of ``tenants`` that know them."""
+    step_calls: Mapping[tuple[str, str], int] = field(default_factory=dict)
+    """By the custom step's name and the outcome."""
+    step_ns: Mapping[str, int] = field(default_factory=dict)
     transports: Mapping[tuple[str, str], int] = field(default_factory=dict)
     """The number of sessions by the name of their row and their transport."""

@@ -12,7 +12,7 @@ import numpy as np
 
 from kvlane.codecs.buffers import Bytes as Bytes
 from kvlane.codecs.buffers import put
-from kvlane.codecs.steps import CHECKSUM, COMPRESS, ENCRYPT, NONCE_BYTES, QUANTISE, Step
+from kvlane.codecs.steps import CHECKSUM, COMPRESS, CUSTOM, ENCRYPT, NONCE_BYTES, QUANTISE, Step
 from kvlane.errors import AuthenticationError, ConfigError, OutputTooSmallError
 from kvlane.kernels import warm_ups
 from kvlane.limits import MAX_BLOCK_BYTES
@@ -22,6 +22,7 @@ _MODULES = {
     COMPRESS: "kvlane.codecs.compression",
     ENCRYPT: "kvlane.codecs.encryption",
     CHECKSUM: "kvlane.codecs.checksums",
+    CUSTOM: "kvlane.codecs.custom",
 }
 _GROWTH, _SPARE_BYTES = 4, 4096
 
@@ -118,7 +119,8 @@ def inverse(steps: Sequence[Step]) -> tuple[Step, ...]:
 def warm_up(steps: Sequence[Step]) -> None:
     """Import the libraries of ``steps``, and compile and load their kernel."""
     for step in steps:
-        _warm_up(step.algorithm, len(step.key))
+        if step.kind != CUSTOM:
+            _warm_up(step.algorithm, len(step.key))
 
 
 @functools.cache

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import re
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Protocol
 
 from kvlane.errors import ConfigError
-from kvlane.limits import MAX_AAD_BYTES, MAX_STEPS
+from kvlane.limits import MAX_AAD_BYTES, MAX_STEP_ARGUMENT_BYTES, MAX_STEPS
+
+if TYPE_CHECKING:
+    from kvlane.codecs.buffers import Bytes
 
 QUANTISE, COMPRESS, ENCRYPT, CHECKSUM = KINDS = ("quantise", "compress", "encrypt", "checksum")
 """The kinds of steps, in the order in which a pipeline runs them."""
@@ -21,6 +26,10 @@ ALGORITHMS = tuple(KIND_OF)
 """An algorithm's position is its number in capsules and stored blocks: only append here."""
 FAST, STRONG = CALIBRATED = ("fast", "strong")
 """The lossy steps that need a model's tables. Only pipelines have them."""
+CUSTOM = "custom"
+"""The kind of a step that a user has written. In a pipeline, it has the lossy step's place."""
+CUSTOM_NAME_BYTES, _CUSTOM_NUMBER = 32, 255
+_CUSTOM_NAME = re.compile(r"[a-z][a-z0-9_]{0,23}@[1-9][0-9]{0,5}")
 USUAL_QUALITY, BEST_QUALITY = 5, 9
 _USUAL_BITS = {FAST: 4.3, STRONG: 2.55}
 DTYPES = ("bfloat16", "float16")
@@ -30,8 +39,35 @@ HIGHEST_LEVEL = {"zstd": 19, "lz4": 12, "deflate": 12}
 MOST_SHARING = 1 << 24
 """The highest ``group`` and ``channels``."""
 _PACKED = struct.Struct("<BBBBIIBBH")
-"""Algorithm, flags, level, dtype, group, channels, and the lengths of key, nonce and aad."""
+"""Algorithm, flags, level, dtype, group, channels, and the lengths of key, nonce and aad.
+
+A custom step has its name in the place of the key, and its arguments in that of the aad.
+"""
 UNDO, DIGEST_ONLY = 1, 2
+
+
+def is_custom(name: str) -> bool:
+    """Return whether a step's name is that of a custom step, such as ``score@1``."""
+    return bool(_CUSTOM_NAME.fullmatch(name))
+
+
+def require_custom_name(name: str) -> None:
+    """Raise ``ConfigError`` unless ``is_custom``."""
+    if not is_custom(name):
+        raise ConfigError(
+            f"{name[:64]!r} is no valid NAME@VERSION; take a name of up to 24 small letters, "
+            f"digits and underscores that begins with a letter, and a version from 1 to 999999"
+        )
+
+
+class StepDefinition(Protocol):
+    """The code of a custom step; see ``CustomStep``."""
+
+    def bound(self, nbytes: int) -> int:
+        """Return the length of the target for a source of ``nbytes``."""
+
+    def run(self, source: Bytes, arguments: bytes, target_bytes: int, *, undo: bool) -> Bytes:
+        """Return the output, or raise ``StepError``."""
 
 
 class _KeepsPacked:
@@ -60,11 +96,22 @@ class Step(_KeepsPacked):
     nonce: bytes = b""
     """The first buffer's nonce; each further buffer adds 1. Empty draws a random one."""
     aad: bytes = b""
+    arguments: bytes = field(default=b"", repr=False)
+    """Those of a custom step."""
+    definition: StepDefinition | None = field(default=None, repr=False, compare=False)
+    """The code of a custom step. Without it, only an agent can run the step."""
 
     def __post_init__(self) -> None:
         name = self.algorithm
-        if name not in ALGORITHMS:
-            raise ConfigError(f"unknown algorithm {name!r}; choose one of {', '.join(ALGORITHMS)}")
+        if name not in ALGORITHMS and not (isinstance(name, str) and is_custom(name)):
+            raise ConfigError(
+                f"unknown algorithm {name!r}; choose one of {', '.join(ALGORITHMS)}, or a custom "
+                f"step as NAME@VERSION"
+            )
+        if type(self.arguments) is not bytes:
+            raise ConfigError("arguments has another type than bytes; convert it with tobytes()")
+        if self.arguments and self.kind != CUSTOM:
+            raise ConfigError(f"{name} takes no arguments; omit them")
         if self.dtype not in DTYPES:
             raise ConfigError(f"cannot quantise dtype {self.dtype!r}; use {' or '.join(DTYPES)}")
         for option, least, most in (
@@ -90,8 +137,8 @@ class Step(_KeepsPacked):
 
     @property
     def kind(self) -> str:
-        """One of ``KINDS``."""
-        return KIND_OF[self.algorithm]
+        """One of ``KINDS``, or ``CUSTOM``."""
+        return KIND_OF.get(self.algorithm, CUSTOM)
 
 
 def pack_steps(steps: Sequence[Step]) -> bytes:
@@ -101,13 +148,26 @@ def pack_steps(steps: Sequence[Step]) -> bytes:
     packed = bytes([len(steps)])
     for step in steps:
         packed += getattr(step, "_packed", b"") or _pack(step)
+    if len(packed) > MAX_STEP_ARGUMENT_BYTES:
+        _require_short_arguments(steps)
     return packed
 
 
+def _require_short_arguments(steps: Sequence[Step]) -> None:
+    if (nbytes := sum(len(step.arguments) for step in steps)) > MAX_STEP_ARGUMENT_BYTES:
+        raise ConfigError(
+            f"the arguments have {nbytes} bytes; pass at most {MAX_STEP_ARGUMENT_BYTES} in a call"
+        )
+
+
 def _pack(step: Step) -> bytes:
-    tails = (step.key, step.nonce, step.aad)
+    if step.kind == CUSTOM:
+        _require_short_arguments([step])
+        number, tails = _CUSTOM_NUMBER, (step.algorithm.encode(), b"", step.arguments)
+    else:
+        number, tails = ALGORITHMS.index(step.algorithm), (step.key, step.nonce, step.aad)
     flags = UNDO * bool(step.undo) | DIGEST_ONLY * bool(step.digest_only)
-    numbers = (ALGORITHMS.index(step.algorithm), flags, step.level, DTYPES.index(step.dtype))
+    numbers = (number, flags, step.level, DTYPES.index(step.dtype))
     packed = _PACKED.pack(*numbers, step.group, step.channels, *map(len, tails)) + b"".join(tails)
     object.__setattr__(step, "_packed", packed)
     return packed
@@ -122,9 +182,12 @@ def unpack_steps(data: bytes) -> tuple[Step, ...]:
             tails = struct.unpack_from("{}s{}s{}s".format(*sizes), data, at + _PACKED.size)
             at += _PACKED.size + sum(sizes)
             ways = ((False, False), (True, False), (False, True))[flags]
-            steps.append(
-                Step(ALGORITHMS[number], *ways, level, DTYPES[dtype], group, channels, *tails)
-            )
+            if number == _CUSTOM_NUMBER:
+                require_custom_name(name := tails[0].decode("latin-1"))
+                steps.append(Step(name, *ways, arguments=tails[2]))
+            else:
+                options = level, DTYPES[dtype], group, channels
+                steps.append(Step(ALGORITHMS[number], *ways, *options, *tails))
     except (IndexError, struct.error):
         steps = []
     if not 1 <= len(steps) <= MAX_STEPS:
@@ -140,8 +203,10 @@ def parse_pipeline(text: str) -> dict[str, str]:
             kinds[QUANTISE] = step_text(*calibrated)
         elif name in KIND_OF:
             kinds[KIND_OF[name]] = name
+        elif is_custom(name):
+            kinds[QUANTISE] = name
         else:
-            known = ", ".join((*KIND_OF, *CALIBRATED))
+            known = ", ".join((*KIND_OF, *CALIBRATED, "or a custom step as NAME@VERSION"))
             raise ConfigError(f"unknown pipeline step {name!r}; list some of {known}")
     if len(kinds) < len(names):
         raise ConfigError(f"pipeline {text!r} has two steps of one kind; remove one")

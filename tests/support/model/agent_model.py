@@ -2,7 +2,7 @@
 
 A ``Story`` plays seeded steps through the public API, and checks these claims:
 
-- A block is right or missing.
+- A block is right or missing, also for a custom step.
 - An acknowledged persistent block is there, unless its data key is destroyed.
 - Any acknowledged block is there at the first read while its member runs, however many hosts read,
   until a flood of cache turns that member's files over, or a clear evicts it.
@@ -34,6 +34,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from random import Random
 
@@ -62,6 +63,7 @@ from tests.support.model.nvme_model import NVME_CALLS, NVME_OPTIONS, NvmeSteps
 from tests.support.model.order_model import OrderSteps
 from tests.support.model.owner_model import OwnerSteps
 from tests.support.model.race_model import RACE_CALLS, RaceSteps
+from tests.support.offload import trial_steps
 from tests.support.offload.codec_tables import tables_in, tables_of
 from tests.support.offload.pipelines import AES, KeyPlace
 from tests.support.waiting import wait_until
@@ -94,7 +96,7 @@ HOSTS = (
     Host("plain"),
     Host("packed", "zstd,crc32c"),
     Host("team-a/vllm Qwen/Qwen3-8B rank 0", tenant="team-a"),  # the agents' settings encrypt
-    Host("team-b", AES, "team-b"),
+    Host("team-b", f"flip@1,{AES}", "team-b"),
 )
 TRANSPORTS = ("tcp", "udp", "shm")
 """Hosts take them in turn, and a member prefers another one after each start."""
@@ -201,6 +203,7 @@ class Story(
             *self._keys.agent_options,
             tables_in(folder / "tables", tables_of()),
             *NVME_OPTIONS,
+            trial_steps.SETTING,
             parent_folder=folder,
         )
 
@@ -446,10 +449,12 @@ class Story(
         self, member: Member, host: Host, numbers: list[int], room_bytes: int = SLOT_BYTES
     ) -> list[bytes | None]:
         buffers = [bytearray(room_bytes) for _ in numbers]
-        came = member.dpu(host).retrieve(_keys(host, numbers), buffers)
+        dpu, way = member.dpu(host), -1 if sum(numbers) % 4 == 3 else 1
+        read = dpu.retrieve if way == 1 else partial(dpu.apply, trial_steps.flip.step())
+        came = read(_keys(host, numbers), buffers)
         blocks = []
         for number, buffer, ok, length in zip(numbers, buffers, came.ok, came.lengths, strict=True):
-            blocks.append(block := bytes(buffer[:length]) if ok else None)
+            blocks.append(block := bytes(buffer[:length])[::way] if ok else None)
             self.counts["hits" if ok else "misses"] += 1
             entry, name = self._entries[host, number], f"block {number} of {host.namespace}"
             assert ok or member.run not in entry.held, f"{name} is lost while its member runs"

@@ -1,0 +1,192 @@
+"""The operator's custom steps: their loading, their time limit, and their counters.
+
+Nothing can stop a Python function. So a step runs in a thread that its caller can leave behind, and
+stays off until that call has returned, which bounds the number of such threads.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+import weakref
+from collections import Counter
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from pkgutil import resolve_name
+from queue import Empty, SimpleQueue
+
+from kvlane.codecs.buffers import Bytes
+from kvlane.codecs.custom import CustomStep
+from kvlane.codecs.steps import CUSTOM, QUANTISE, Step, is_custom, parse_pipeline
+from kvlane.errors import ConfigError, MissingStepError, StepError
+from kvlane.limits import MAX_CUSTOM_STEPS
+
+_SHOWN_S = 300.0
+"""A failure is a condition for so long, and the log gets one traceback in that time."""
+_LOOKS = 10
+"""The wait for a call has so many parts, of which a pause of the whole agent uses up one."""
+_log = logging.getLogger(__name__)
+
+_Call = Callable[[], None]
+
+
+class _StepThread:
+    """Ends with the last reference to it, once its call has returned."""
+
+    def __init__(self) -> None:
+        self.calls: SimpleQueue[_Call | None] = SimpleQueue()
+        threading.Thread(None, _run_calls, "kvlane-step", (self.calls,), daemon=True).start()
+        weakref.finalize(self, self.calls.put, None)
+
+
+def _run_calls(calls: SimpleQueue[_Call | None]) -> None:
+    for call in iter(calls.get, None):
+        call()
+
+
+class _OfCaller(threading.local):
+    thread: _StepThread | None = None
+
+
+_of_caller = _OfCaller()
+
+
+class GuardedStep:
+    """Implements ``StepDefinition``. Any thread may call."""
+
+    def __init__(self, step: CustomStep) -> None:
+        self.name, self.bound = step.name, step.bound
+        self.has_inverse = step.inverse is not None
+        self._step, self._lock = step, threading.Lock()
+        self._hung: list[SimpleQueue[Bytes | StepError]] = []
+        """The answers that calls beyond their time limit have yet to give."""
+        self._failure = 0.0, ""
+        """The end of the condition, and its cause."""
+        self.calls, self.spent_ns = Counter(ok=0, failed=0), 0
+
+    def run(self, source: Bytes, arguments: bytes, target_bytes: int, *, undo: bool) -> Bytes:
+        """See ``CustomStep.run``."""
+        begun_ns = time.monotonic_ns()
+        outcome = self._outcome(partial(self._step.run, source, arguments, target_bytes, undo=undo))
+        with self._lock:
+            self.calls["failed" if isinstance(outcome, StepError) else "ok"] += 1
+            self.spent_ns += time.monotonic_ns() - begun_ns
+        if isinstance(outcome, StepError):
+            raise outcome
+        return outcome
+
+    def causes(self) -> dict[str, str]:
+        """Return the present conditions."""
+        until_s, cause = self._failure
+        causes = {"step_failed": cause} if time.monotonic() < until_s else {}
+        return causes | ({"step_hung": self._hang()} if self._is_off() else {})
+
+    def _outcome(self, run: Callable[[], Bytes]) -> Bytes | StepError:
+        if self._is_off():
+            return StepError(self._hang())
+        answer: SimpleQueue[Bytes | StepError] = SimpleQueue()
+        _of_caller.thread = _of_caller.thread or _StepThread()
+        _of_caller.thread.calls.put(lambda: answer.put(self._caught(run)))
+        for _ in range(_LOOKS):
+            with suppress(Empty):
+                return answer.get(timeout=self._step.timeout_ms / 1000 / _LOOKS)
+        _of_caller.thread = None
+        with self._lock:
+            self._hung.append(answer)
+        _log.error("%s, so the step is off until that call returns", self._hang())
+        return StepError(self._hang())
+
+    def _caught(self, run: Callable[[], Bytes]) -> Bytes | StepError:
+        try:
+            return run()
+        except StepError as error:
+            failure = error
+        except BaseException as error:  # its caller must get an answer
+            failure = StepError(f"the step {self.name} has raised {type(error).__name__}")
+        self.note_failure(failure)
+        return failure
+
+    def note_failure(self, error: StepError) -> None:
+        """Make a failure the condition, unless another one is."""
+        if (now_s := time.monotonic()) >= self._failure[0]:
+            self._failure = now_s + _SHOWN_S, error.cause
+            _log.error("%s", error, exc_info=error.__cause__)
+
+    def _is_off(self) -> bool:
+        with self._lock:
+            self._hung = [answer for answer in self._hung if answer.empty()]
+            return bool(self._hung)
+
+    def _hang(self) -> str:
+        return f"a call of the step {self.name} has not returned in {self._step.timeout_ms} ms"
+
+
+class CustomSteps:
+    """The steps of ``offload.steps``. One that cannot be loaded raises ``ConfigError`` here."""
+
+    def __init__(self, setting: str = "", pipelines: Iterable[str] = ()) -> None:
+        """Each of the tenants' ``pipelines`` must be able to run its custom step."""
+        if len(sources := setting.replace(",", " ").split()) > MAX_CUSTOM_STEPS:
+            raise ConfigError(f"offload.steps has too many entries; keep {MAX_CUSTOM_STEPS}")
+        self.by_name: dict[str, GuardedStep] = {}
+        self._missing = 0.0, ""
+        for source in sources:
+            if (step := _loaded(source)).name in self.by_name:
+                raise ConfigError(f"offload.steps has {step.name} twice; remove {source}")
+            self.by_name[step.name] = GuardedStep(step)
+        for text in pipelines:
+            if is_custom(name := parse_pipeline(text).get(QUANTISE, "")):
+                self.for_pipeline(name)
+
+    def for_pipeline(self, name: str) -> GuardedStep:
+        """Return a step that has an inverse, or raise ``ConfigError``."""
+        if (step := self.by_name.get(name)) is None:
+            has = ", ".join(self.by_name) or "none"
+            raise ConfigError(f"this agent lacks the step {name} (it has {has}); see offload.steps")
+        if not step.has_inverse:
+            raise ConfigError(f"the step {name} has no inverse, which a pipeline needs; add one")
+        return step
+
+    def for_stored(self, name: str) -> GuardedStep:
+        """Return the step that a stored block has passed, or raise ``MissingStepError``."""
+        if (step := self.by_name.get(name)) is None or not step.has_inverse:
+            cause = f"stored blocks need the inverse of the step {name}, which this agent lacks"
+            self._missing = time.monotonic() + _SHOWN_S, cause
+            raise MissingStepError(f"{cause}; add it to offload.steps")
+        return step
+
+    def defined(self, step: Step) -> Step:
+        """Give a host's step its definition, if it is custom and the agent has it."""
+        if step.kind != CUSTOM:
+            return step
+        return replace(step, definition=self.by_name.get(step.algorithm))
+
+    def ways(self) -> list[tuple[str, bool]]:
+        """Return the steps in each direction that they have."""
+        steps = self.by_name.values()
+        return [(e.name, False) for e in steps] + [(e.name, True) for e in steps if e.has_inverse]
+
+    def causes(self) -> dict[str, str]:
+        """Return the present conditions."""
+        until_s, cause = self._missing
+        causes = {"step_missing": cause} if time.monotonic() < until_s else {}
+        for step in self.by_name.values():
+            causes |= step.causes()
+        return causes
+
+
+def _loaded(source: str) -> CustomStep:
+    try:
+        step = resolve_name(source)
+    except Exception as error:  # the module may raise anything
+        raise ConfigError(
+            f"offload.steps: {source} cannot be imported ({type(error).__name__}: {error}); write "
+            f"module:function, and install the module beside the agent or set PYTHONPATH"
+        ) from error
+    if not isinstance(step, CustomStep):
+        raise ConfigError(f"offload.steps: {source} is no step; decorate it with @custom_step")
+    step.prepare()
+    return step
