@@ -33,6 +33,7 @@ class SessionTransports:
         self.order: Sequence[str] = ()
         """The operator's preference."""
         self.shared_directory = ""
+        self.traffic_classes: dict[str, int] = {}
 
     def _names(self) -> list[str]:
         return [name for name in self.order if name in self._devices] or list(self._devices)
@@ -42,7 +43,9 @@ class SessionTransports:
         offers = []
         for name in self._names():
             ports, addresses = self._ports.offered(name)
-            offer = TransportOffer(name, ports, addresses=addresses)
+            offer = TransportOffer(
+                name, ports, addresses=addresses, traffic_class=self.traffic_classes.get(name, 0)
+            )
             if name == SHM:
                 offer = offer._replace(memory_domain=self._domain)
             if name == SHM and self.shared_directory:

@@ -94,7 +94,8 @@ def _identify(controller: Controller, command: NvmeCommand, port: PortAddress) -
         case _ if controller.discovers:
             pass
         case 0x00 if 0 < command.nsid <= max(subsystem.namespaces):
-            return b""  # the namespace has no logical blocks
+            values = controller.namespaces.get(command.nsid) if subsystem.is_cmx else None
+            return pages.block_namespace_page(subsystem, values) if values else b""
         case 0x02 | 0x07 as kind:
             later = [nsid for nsid in controller.namespaces if nsid > command.nsid]
             return struct.pack(f"<{len(later)}I", *later) * (is_kv or kind == 0x02)

@@ -76,6 +76,21 @@ def kv_namespace_page(subsystem: Subsystem, values: Values) -> bytes:
     )
 
 
+def block_namespace_page(subsystem: Subsystem, values: Values) -> bytes:
+    """Identify Namespace of the NVM command set, which has no use for a Key Value namespace.
+
+    DOCA reads the NGUID here, and NVIDIA's sample device describes logical blocks beside it.
+    """
+    blocks = subsystem.facts.capacity_bytes // PAGE_BYTES
+    return _page(
+        (0, "Q", blocks),  # NSZE
+        (8, "Q", blocks),  # NCAP
+        (30, "B", 1),  # NMIC: shared
+        (104, "16s", _digest(subsystem.nqn, values.name)),  # NGUID
+        (130, "B", PAGE_BYTES.bit_length() - 1),  # LBADS of format 0
+    )
+
+
 def descriptors_page(subsystem: Subsystem, values: Values) -> bytes:
     """The namespace's NGUID and command set (Base 5.17.2.3)."""
     return b"\2\x10\0\0" + _digest(subsystem.nqn, values.name) + bytes([4, 1, 0, 0, KV_COMMAND_SET])

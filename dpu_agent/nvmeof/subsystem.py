@@ -77,7 +77,8 @@ class Subsystem:
         agent: AgentSide,
     ) -> None:
         self.nqn, self.facts, self.keys, self.agent = config.nqn, facts, keys, agent
-        self.opcodes = set(Kv) - ({Kv.DELETE, Kv.LIST} if config.profile == CMX else set())
+        self.is_cmx = config.profile == CMX
+        self.opcodes = set(Kv) - ({Kv.DELETE, Kv.LIST} if self.is_cmx else set())
         self.namespaces = {each.id: Values(name, each) for name, each in config.served().items()}
         self.ports: list[PortAddress] = []
         self.controllers: dict[int, Controller] = {}

@@ -33,8 +33,11 @@ from dpu_agent.telemetry.metrics.server import MetricsServer
 from dpu_agent.telemetry.tracing import CommandSpans
 from dpu_agent.tenants.table import Tenants
 from dpu_agent.tiers.policy_memory import PolicyMemory
+from kvlane.base.settings.config import load_mapping
 from kvlane.base.tracing import SpanExport
 from kvlane.capsule import BOOT_ID_BYTES
+from kvlane.transport.verbs.backends import options_type
+from kvlane.transport.verbs.transports import device_for
 
 _SAVE_EVERY_S = 300.0
 
@@ -180,6 +183,11 @@ def _describe_transports(config: AgentConfig, agent: Agent) -> None:
     agent.transports.order = config.transports()
     folder = device.shared_directory or device.options.get("directory", "")
     agent.transports.shared_directory = str(folder)
+    for name in config.transports():
+        verbs, options = device_for(name, device.verbs, device.options)
+        if "traffic_class" in options:
+            loaded = load_mapping(options_type(verbs), options, "device.options")
+            agent.transports.traffic_classes[name] = loaded.traffic_class
 
 
 async def _stop_features(parts: AgentParts) -> None:

@@ -40,12 +40,13 @@ def candidates(config: DriverConfig, offers: Sequence[TransportOffer]) -> list[T
     """Return the transports to try, in their order, or raise ``ConfigError`` if there is none."""
     own = transport_of(config.verbs, config.device_options)
     by_name = {offer.name: offer for offer in offers}
+    if own in ROCE and (alike := by_name.keys() & ROCE):
+        traffic_class = by_name[min(alike)].traffic_class
+        by_name.setdefault(own, TransportOffer(own, traffic_class=traffic_class))
     if binding_option(config.verbs, config.device_options):
         return [by_name.get(own, TransportOffer(own))]
     if config.device_options:  # a mistake must show even if another device is chosen
         load_mapping(options_type(config.verbs), config.device_options, "device.options")
-    if by_name.keys() & ROCE:
-        by_name.setdefault(own, TransportOffer(own))
     wanted = config.transport_names() or ((RDMA, TCP) if own == RDMA else tuple(by_name))
     if found := [by_name[name] for name in wanted if name in by_name]:
         return found
@@ -72,6 +73,8 @@ def device_config(config: DriverConfig, offer: TransportOffer, address: str) -> 
     """Return the settings for one transport; an error says why it cannot work here."""
     is_own = offer.name == transport_of(config.verbs, config.device_options)
     verbs, options = device_for(offer.name, config.verbs, config.device_options)
+    if offer.traffic_class:
+        options.setdefault("traffic_class", offer.traffic_class)
     if offer.name == SHM:
         if not is_own:
             _require_shared(offer)

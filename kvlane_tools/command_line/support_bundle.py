@@ -17,7 +17,7 @@ from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import NamedAgent, local_address, names_agent
 from kvlane_tools.command_line.doctor import findings_json, machine_of
 from kvlane_tools.command_line.status import fetch_report
-from kvlane_tools.diagnosis.bundle import end_of_log, versions, write_bundle
+from kvlane_tools.diagnosis.bundle import cards, end_of_log, versions, write_bundle
 from kvlane_tools.diagnosis.checkup import examine
 from kvlane_tools.diagnosis.findings import tool_output
 
@@ -37,6 +37,7 @@ def support_bundle(agent: NamedAgent, log: Path | None, output: Path) -> None:
     machine = cache(partial(machine_of, agent.file))
     sources: dict[str, Callable[[], str]] = {
         "versions.json": versions,
+        "cards.json": cards,
         "status.json": partial(_status, agent),
         "doctor.json": lambda: findings_json(examine(machine())),
         "agent.log": partial(end_of_log, log) if log else _journal,

@@ -100,9 +100,8 @@ def offer_from_message(message: control_pb2.TransportOffer) -> TransportOffer:
     addresses = tuple(
         PortAddress(each.gid, each.lid) for each in told if len(each.gid) == GID_BYTES
     )
-    return TransportOffer(
-        message.name, message.ports, message.memory_domain, message.socket, addresses
-    )
+    named = message.name, message.ports, message.memory_domain, message.socket
+    return TransportOffer(*named, addresses, message.traffic_class)
 
 
 def namespace_message(namespace: Namespace) -> control_pb2.Namespace:

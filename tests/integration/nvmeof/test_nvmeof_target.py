@@ -419,6 +419,37 @@ def test_the_cmx_profile_has_no_delete_no_list_and_values_up_to_8_mib():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("port", [0, 1], ids=["tcp", "rdma"])
+def test_the_cmx_profile_answers_the_commands_of_docas_samples_and_nixls_plugin(port):
+    """Read from doca-samples 3.6.1 (the fio plugin and the reference initiator) and NIXL 1.6."""
+    with target("--set=nvmeof.profile=cmx", RDMA) as agent, NvmeHost(agent.nvmeof[port]) as host:
+
+        def identify(kind, nsid=1, command_set=0):
+            command = NvmeCommand(
+                Admin.IDENTIFY, nsid=nsid, dword10=kind, dword11=command_set << 24
+            )
+            return execute(host.admin, command, b"", 4096)[1]
+
+        assert any(nguid := identify(0x00)[104:120])
+        assert nguid == identify(0x05, command_set=1)[48:64] == identify(0x03)[4:20]
+        assert identify(0x02, 0)[:8] == identify(0x07, 0, 1)[:8] == struct.pack("<II", 1, 0)
+        assert identify(0x01, 0)[24:30] == b"kvlane"
+        assert not any(identify(0x06, 0, 1))
+        assert (identify(0x08)[14], identify(0x1C, 0)[0]) == (1, 2)
+        for key in bytes(8), b"ckpt_0001", bytes(range(16)):  # a device's number, a name, a hash
+            assert not host.exist(key)
+            assert status_of(host.retrieve, key, 4096) == Status.KEY_DOES_NOT_EXIST
+            assert status_of(host.store, key, b"a", if_present=True) == Status.KEY_DOES_NOT_EXIST
+            host.store(key, b"first", if_absent=True)
+            assert status_of(host.store, key, b"a", if_absent=True) == Status.KEY_EXISTS
+            host.store(key, b"second", if_present=True)
+            host.store(key, value := key * 1000)
+            assert host.exist(key)
+            assert host.retrieve(key, 4096) == (value[:4096], len(value))
+            assert host.retrieve(key, 1 << 20) == (value, len(value))
+
+
+@pytest.mark.slow
 def test_namespaces_are_apart_and_only_for_their_hosts():
     namespaces = {"a": {"hosts": [HOST_NQN]}, "b": {"id": 7, "hosts": [HOST_NQN, OTHER]}}
     with target(f"--set=nvmeof.namespaces={json.dumps(namespaces)}") as agent:

@@ -14,11 +14,14 @@ from dpu_agent.config import AgentConfig
 from dpu_agent.security.cluster_key_file import add_key
 from emulator.devices.config import FabricConfig
 from emulator.pyverbs.loader import installed
+from host_driver import DriverConfig, connect_sync
+from host_driver.connection import data_path
 from kvlane.base.settings.config import load_mapping
 from kvlane.errors import ConfigError
 from kvlane.transport.verbs.backends import open_device
 from kvlane.transport.verbs.enums import WrOpcode
 from kvlane.transport.verbs.protocols import Device, QpOptions
+from tests.support.agent_process import AgentProcess
 from tests.support.networks.tshark import needs_tshark, packet_fields
 from tests.support.rdma.verbs_backends import PATIENCE_S, Pair
 
@@ -75,6 +78,27 @@ def test_members_use_the_class_of_the_agent_or_their_own(
     with ExitStack() as undo:
         member = open_resources(load_mapping(AgentConfig, settings, "test"), undo).devices["udp"]
         assert (dscp_on_the_wire(member.fetching), dscp_on_the_wire(member.sending)) == (dscp, dscp)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("own", "dscp"),
+    [({}, 26), ({"link": "udp"}, 26), ({"traffic_class": 0}, 0), ({"traffic_class": 32}, 8)],
+)
+def test_a_host_takes_the_class_of_the_agent_or_its_own(own, dscp, monkeypatch):
+    asked = []
+
+    def noted(verbs, options):
+        asked.append((verbs, options))
+        return open_device(verbs, options)
+
+    monkeypatch.setattr(data_path, "open_device", noted)
+    with AgentProcess("--set=device.options.traffic_class=104") as agent:
+        for config in DriverConfig(device_options=own), DriverConfig(transports="tcp"):
+            connect_sync(agent.control, config=config).close()
+    with closing(open_device(*asked[0])) as device:
+        assert dscp_on_the_wire(device) == dscp
+    assert asked[1] == ("tcp", {})
 
 
 @pytest.mark.parametrize(

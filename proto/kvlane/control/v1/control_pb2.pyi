@@ -163,18 +163,20 @@ class GetCapabilitiesResponse(_message.Message):
     def __init__(self, version: _Optional[_Union[Version, _Mapping]] = ..., features: _Optional[_Iterable[str]] = ..., max_capsule_bytes: _Optional[int] = ..., max_keys_per_capsule: _Optional[int] = ..., max_queue_depth: _Optional[int] = ..., max_block_bytes: _Optional[int] = ..., device: _Optional[str] = ..., boot_id: _Optional[bytes] = ..., offload: _Optional[_Iterable[_Union[OffloadOperation, _Mapping]]] = ..., offload_profile: _Optional[str] = ..., transports: _Optional[_Iterable[_Union[TransportOffer, _Mapping]]] = ...) -> None: ...
 
 class TransportOffer(_message.Message):
-    __slots__ = ("name", "ports", "memory_domain", "socket", "addresses")
+    __slots__ = ("name", "ports", "memory_domain", "socket", "addresses", "traffic_class")
     NAME_FIELD_NUMBER: _ClassVar[int]
     PORTS_FIELD_NUMBER: _ClassVar[int]
     MEMORY_DOMAIN_FIELD_NUMBER: _ClassVar[int]
     SOCKET_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
+    TRAFFIC_CLASS_FIELD_NUMBER: _ClassVar[int]
     name: str
     ports: int
     memory_domain: str
     socket: str
     addresses: _containers.RepeatedCompositeFieldContainer[PortAddress]
-    def __init__(self, name: _Optional[str] = ..., ports: _Optional[int] = ..., memory_domain: _Optional[str] = ..., socket: _Optional[str] = ..., addresses: _Optional[_Iterable[_Union[PortAddress, _Mapping]]] = ...) -> None: ...
+    traffic_class: int
+    def __init__(self, name: _Optional[str] = ..., ports: _Optional[int] = ..., memory_domain: _Optional[str] = ..., socket: _Optional[str] = ..., addresses: _Optional[_Iterable[_Union[PortAddress, _Mapping]]] = ..., traffic_class: _Optional[int] = ...) -> None: ...
 
 class OffloadOperation(_message.Message):
     __slots__ = ("algorithm", "undo", "max_buffer_bytes", "key_bytes", "tag_bytes", "bytes_per_second")

@@ -63,6 +63,7 @@ class TransportOffer(NamedTuple):
     memory_domain: str = ""
     socket: str = ""
     addresses: tuple[PortAddress, ...] = ()
+    traffic_class: int = 0
 
 
 def require_known(names: Iterable[str]) -> None:
@@ -140,7 +141,7 @@ def traffic_class_setting() -> Any:
         0,
         "IP traffic class (TOS byte) of this end's packets: the DSCP times 4, such as 104 for DSCP "
         "26. The NIC decides the two lowest bits (ECN).",
-        rule="Give hosts and agents the class that the switches keep lossless.",
+        rule="Give the agent the class that the switches keep lossless; hosts take it by default.",
         minimum=0,
         maximum=255,
     )

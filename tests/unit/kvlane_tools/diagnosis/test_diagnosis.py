@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import socketserver
 import subprocess
@@ -22,7 +23,7 @@ from kvlane.kernels.native import symbols
 from kvlane_tools.command_line.agent_report import AgentReport
 from kvlane_tools.command_line.main import main
 from kvlane_tools.command_line.top import view
-from kvlane_tools.diagnosis.bundle import end_of_log, without_secrets
+from kvlane_tools.diagnosis.bundle import cards, end_of_log, without_secrets
 from kvlane_tools.diagnosis.checkup import examine
 from kvlane_tools.diagnosis.findings import ExaminedMachine, Finding
 from kvlane_tools.report.terminal import terminal_text
@@ -234,6 +235,30 @@ def test_a_bundle_needs_neither_agent_nor_settings_and_replaces_no_file(tmp_path
     with zipfile.ZipFile(tmp_path / "output") as bundle:
         assert json.loads(bundle.read("versions.json"))["numba"]
         assert b"not found" in bundle.read("status.json.missing")
+
+
+@pytest.mark.parametrize("function", ["", "mlx5_core.sf.2"])
+def test_a_bundle_names_the_card_but_not_its_serial_number(tmp_path: Path, function: str) -> None:
+    card, pci = tmp_path / "sys/class/infiniband/mlx5_2", tmp_path / "sys/devices/0000:03:00.0"
+    for folder in card / "ports/1", pci / function, tmp_path / "usr/lib/aarch64-linux-gnu":
+        folder.mkdir(parents=True)
+    (card / "device").symlink_to(pci / function)
+    (pci / "vpd").write_bytes(b"\x82\3\0BF3\x90\x13\0SN\4PN99PN\x09900-9D3B \x78")
+    (card / "fw_ver").write_text("32.43.1014\n")
+    (card / "ports/1/rate").write_text("400 Gb/sec (4X NDR)\n")
+    (tmp_path / "usr/lib/aarch64-linux-gnu/libibverbs.so.1.14.56.1").touch()
+    assert json.loads(cards(tmp_path)) == {
+        "page_bytes": os.sysconf("SC_PAGE_SIZE"),
+        "rdma_core": ["56.1"],
+        "cards": {
+            "mlx5_2": {
+                "part_number": "900-9D3B",
+                "board_id": "",
+                "firmware": "32.43.1014",
+                "link_speeds": {"1": "400 Gb/sec (4X NDR)"},
+            }
+        },
+    }
 
 
 def test_a_metrics_port_that_speaks_no_http_costs_only_its_part(tmp_path: Path) -> None:
