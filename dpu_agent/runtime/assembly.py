@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
+from typing import Any
 
 from dpu_agent.base import descriptors
 from dpu_agent.base.environment import Environment
@@ -186,7 +187,7 @@ def _describe_transports(config: AgentConfig, agent: Agent) -> None:
     for name in config.transports():
         verbs, options = device_for(name, device.verbs, device.options)
         if "traffic_class" in options:
-            loaded = load_mapping(options_type(verbs), options, "device.options")
+            loaded: Any = load_mapping(options_type(verbs), options, "device.options")
             agent.transports.traffic_classes[name] = loaded.traffic_class
 
 

@@ -186,8 +186,9 @@ def unpack_steps(data: bytes) -> tuple[Step, ...]:
                 require_custom_name(name := tails[0].decode("latin-1"))
                 steps.append(Step(name, *ways, arguments=tails[2]))
             else:
-                options = level, DTYPES[dtype], group, channels
-                steps.append(Step(ALGORITHMS[number], *ways, *options, *tails))
+                steps.append(
+                    Step(ALGORITHMS[number], *ways, level, DTYPES[dtype], group, channels, *tails)
+                )
     except (IndexError, struct.error):
         steps = []
     if not 1 <= len(steps) <= MAX_STEPS:
