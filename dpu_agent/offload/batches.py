@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import logging
+from collections import deque
 from collections.abc import Iterator
+from functools import partial
 
 import numpy as np
 
 from dpu_agent.data.cipher.cipher_state import WORKSPACE_BYTES
 from dpu_agent.data.cipher.offloaded import BATCH_BUFFERS
+from dpu_agent.offload.step_threads import watched
 from dpu_agent.offload.work import Bytes, Work, WorkItem
 from kvlane.capsule import KeyStatus
 from kvlane.errors import KvlaneError, StepError
@@ -53,12 +56,25 @@ class OffloadBatch:
 
     def compute(self, memory: Bytes) -> int:
         """Compute the items, and return the bytes that passed; a failure aborts only its item."""
-        work, nbytes = self.work, 0
-        for item, source, out in self._buffers(memory):
+        left = deque(self._buffers(memory))
+        if not self.work.has_custom_step:
+            self._compute(left)
+        while left:
+            try:
+                watched(partial(self._compute, left))
+            except StepError:
+                item = left.popleft()[0]
+                item.status, item.length = KeyStatus.STEP_FAILED, 0
+        return sum(max(item.source.length, item.length) for item, _, _ in self._items)
+
+    def _compute(self, left: deque[tuple[WorkItem, Bytes, Bytes]]) -> None:
+        """Compute and remove the items. One whose step hangs stays the first."""
+        work = self.work
+        while left:
+            item, source, out = left[0]
             try:
                 if not work.is_cancelled:
                     work.compute(item, source, out)
-                    nbytes += max(len(source), item.length)
             except StepError:  # the step's condition tells of it
                 item.status, item.length = KeyStatus.STEP_FAILED, 0
             except Exception as error:  # the host must get a response
@@ -66,7 +82,7 @@ class OffloadBatch:
                 if not work.is_cancelled:
                     is_bug = not isinstance(error, KvlaneError)
                     _log.error("an offload step has failed: %s", error, exc_info=is_bug)
-        return nbytes
+            left.popleft()
 
     def conclude(self, memory: Bytes) -> list[Move]:
         """Conclude each item, and return the outputs that go to the host."""

@@ -1,7 +1,6 @@
-"""The operator's custom steps: their loading, their time limit, and their counters.
+"""The operator's custom steps: their loading, their conditions, and their counters.
 
-Nothing can stop a Python function. So a step runs in a thread that its caller can leave behind, and
-stays off until that call has returned, which bounds the number of such threads.
+A step that hangs stays off until that call has returned, which bounds the threads left behind.
 """
 
 from __future__ import annotations
@@ -9,15 +8,13 @@ from __future__ import annotations
 import logging
 import threading
 import time
-import weakref
 from collections import Counter
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
 from pkgutil import resolve_name
-from queue import Empty, SimpleQueue
 
+from dpu_agent.offload.step_threads import StepCall, call_step
 from kvlane.codecs.buffers import Bytes
 from kvlane.codecs.custom import CustomStep
 from kvlane.codecs.steps import CUSTOM, QUANTISE, Step, is_custom, parse_pipeline
@@ -26,32 +23,7 @@ from kvlane.limits import MAX_CUSTOM_STEPS
 
 _SHOWN_S = 300.0
 """A failure is a condition for so long, and the log gets one traceback in that time."""
-_LOOKS = 10
-"""The wait for a call has so many parts, of which a pause of the whole agent uses up one."""
 _log = logging.getLogger(__name__)
-
-_Call = Callable[[], None]
-
-
-class _StepThread:
-    """Ends with the last reference to it, once its call has returned."""
-
-    def __init__(self) -> None:
-        self.calls: SimpleQueue[_Call | None] = SimpleQueue()
-        threading.Thread(None, _run_calls, "kvlane-step", (self.calls,), daemon=True).start()
-        weakref.finalize(self, self.calls.put, None)
-
-
-def _run_calls(calls: SimpleQueue[_Call | None]) -> None:
-    for call in iter(calls.get, None):
-        call()
-
-
-class _OfCaller(threading.local):
-    thread: _StepThread | None = None
-
-
-_of_caller = _OfCaller()
 
 
 class GuardedStep:
@@ -61,22 +33,24 @@ class GuardedStep:
         self.name, self.bound = step.name, step.bound
         self.has_inverse = step.inverse is not None
         self._step, self._lock = step, threading.Lock()
-        self._hung: list[SimpleQueue[Bytes | StepError]] = []
-        """The answers that calls beyond their time limit have yet to give."""
+        self._hung: list[StepCall] = []
         self._failure = 0.0, ""
         """The end of the condition, and its cause."""
         self.calls, self.spent_ns = Counter(ok=0, failed=0), 0
 
     def run(self, source: Bytes, arguments: bytes, target_bytes: int, *, undo: bool) -> Bytes:
         """See ``CustomStep.run``."""
-        begun_ns = time.monotonic_ns()
-        outcome = self._outcome(partial(self._step.run, source, arguments, target_bytes, undo=undo))
-        with self._lock:
-            self.calls["failed" if isinstance(outcome, StepError) else "ok"] += 1
-            self.spent_ns += time.monotonic_ns() - begun_ns
-        if isinstance(outcome, StepError):
-            raise outcome
-        return outcome
+        begun_ns, outcome = time.monotonic_ns(), "failed"
+        try:
+            if self._is_off():
+                raise StepError(self._hang())
+            run = partial(self._run, source, arguments, target_bytes, undo)
+            output, outcome = call_step(run, StepCall(self._step.timeout_ms, self._turn_off)), "ok"
+            return output
+        finally:
+            with self._lock:
+                self.calls[outcome] += 1
+                self.spent_ns += time.monotonic_ns() - begun_ns
 
     def causes(self) -> dict[str, str]:
         """Return the present conditions."""
@@ -84,30 +58,18 @@ class GuardedStep:
         causes = {"step_failed": cause} if time.monotonic() < until_s else {}
         return causes | ({"step_hung": self._hang()} if self._is_off() else {})
 
-    def _outcome(self, run: Callable[[], Bytes]) -> Bytes | StepError:
-        if self._is_off():
-            return StepError(self._hang())
-        answer: SimpleQueue[Bytes | StepError] = SimpleQueue()
-        _of_caller.thread = _of_caller.thread or _StepThread()
-        _of_caller.thread.calls.put(lambda: answer.put(self._caught(run)))
-        for _ in range(_LOOKS):
-            with suppress(Empty):
-                return answer.get(timeout=self._step.timeout_ms / 1000 / _LOOKS)
-        _of_caller.thread = None
+    def _run(self, source: Bytes, arguments: bytes, target_bytes: int, undo: bool) -> Bytes:
+        try:
+            return self._step.run(source, arguments, target_bytes, undo=undo)
+        except StepError as error:
+            self.note_failure(error)
+            raise
+
+    def _turn_off(self, call: StepCall) -> StepError:
         with self._lock:
-            self._hung.append(answer)
+            self._hung = [*(each for each in self._hung if not each.has_returned), call]
         _log.error("%s, so the step is off until that call returns", self._hang())
         return StepError(self._hang())
-
-    def _caught(self, run: Callable[[], Bytes]) -> Bytes | StepError:
-        try:
-            return run()
-        except StepError as error:
-            failure = error
-        except BaseException as error:  # its caller must get an answer
-            failure = StepError(f"the step {self.name} has raised {type(error).__name__}")
-        self.note_failure(failure)
-        return failure
 
     def note_failure(self, error: StepError) -> None:
         """Make a failure the condition, unless another one is."""
@@ -116,9 +78,7 @@ class GuardedStep:
             _log.error("%s", error, exc_info=error.__cause__)
 
     def _is_off(self) -> bool:
-        with self._lock:
-            self._hung = [answer for answer in self._hung if answer.empty()]
-            return bool(self._hung)
+        return not all(each.has_returned for each in self._hung)
 
     def _hang(self) -> str:
         return f"a call of the step {self.name} has not returned in {self._step.timeout_ms} ms"

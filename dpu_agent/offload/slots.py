@@ -41,9 +41,17 @@ class SlotBytes:
         """Return the size of a slot's block."""
         return int(self._lengths[slot])
 
-    def read(self, slot: int, most_bytes: int = MAX_BLOCK_BYTES) -> NDArray[np.uint8]:
+    def offsets(self, slots: list[int]) -> dict[int, int]:
+        """Return the places of pinned slots for ``read``. One call costs as much as many slots."""
+        offsets = self._store.slot_offset(np.array(slots, np.int64)).tolist()
+        return dict(zip(slots, offsets, strict=True))
+
+    def read(
+        self, slot: int, most_bytes: int = MAX_BLOCK_BYTES, offset: int | None = None
+    ) -> NDArray[np.uint8]:
         """Return the start of a slot's block: a view, or a copy out of device memory."""
-        stored = self._view(slot, min(self.length(slot), most_bytes))
+        offset = self._store.slot_offset(slot) if offset is None else offset
+        stored = self._arena.buffer[offset : offset + min(self.length(slot), most_bytes)]
         if self._copy is None:
             return stored
         copied = np.empty(len(stored), np.uint8)

@@ -30,7 +30,7 @@ from dpu_agent.offload.summing import crc32_of
 from dpu_agent.offload.workspace_pool import AgentPools
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
 from kvlane.codecs.run import run_steps
-from kvlane.codecs.steps import CUSTOM, QUANTISE, Step, unpack_steps
+from kvlane.codecs.steps import CUSTOM, QUANTISE, Step, is_custom, unpack_steps
 from kvlane.errors import (
     AuthenticationError,
     CodecError,
@@ -40,6 +40,7 @@ from kvlane.errors import (
     OutputTooSmallError,
     StorageError,
 )
+from kvlane.limits import MAX_BLOCK_BYTES
 
 Bytes = NDArray[np.uint8]
 _HEADER_BYTES = 256
@@ -103,6 +104,11 @@ class Work:
     def suits_threads(self) -> bool:
         """Whether cipher threads can run commands like this one."""
         return self.means.slots.are_seen and self.pipeline.suits_threads
+
+    @property
+    def has_custom_step(self) -> bool:
+        """Whether the command or its session names one. A frame may name one too."""
+        return bool(self.command.step) or any(is_custom(name) for name, _ in self.ways)
 
     def items(self) -> Iterator[WorkItem]:
         """List the items. One whose status is not OK is only concluded."""
@@ -240,6 +246,7 @@ class RetrieveWork(Work):
     def items(self) -> Iterator[WorkItem]:
         """List the pinned blocks."""
         self._sums = self.command.results["checksum"].tolist()
+        self._offsets = self.means.slots.offsets([slot for slot in self.slots if slot >= 0])
         for position, slot in enumerate(self.slots):
             if slot >= 0:
                 item = WorkItem(position, HostRange(), self._ranges[position], 0)
@@ -251,12 +258,15 @@ class RetrieveWork(Work):
                     item.status = KeyStatus.ABORTED
                 yield item
 
+    def _read(self, item: WorkItem, most_bytes: int = MAX_BLOCK_BYTES) -> Bytes:
+        slot = self.slots[item.position]
+        return self.means.slots.read(slot, most_bytes, self._offsets[slot])
+
     def _plain_bytes(self, item: WorkItem) -> int:
         """Return the length of an item's block, and note it if it is a frame."""
-        slots, slot = self.means.slots, self.slots[item.position]
-        head = slots.read(slot, _HEADER_BYTES)
+        head = self._read(item, _HEADER_BYTES)
         if head[:MARK_BYTES].tobytes() != mark_of(self._keys[item.position].tobytes()):
-            return slots.length(slot)
+            return self.means.slots.length(self.slots[item.position])
         self._frames[item.position] = nbytes = plain_length(head)
         return nbytes
 
@@ -271,7 +281,7 @@ class RetrieveWork(Work):
 
     def compute(self, item: WorkItem, source: Bytes, out: Bytes) -> None:
         """Decode. The decoded block gets a new checksum, so the frame is checked first."""
-        source = self.means.slots.read(self.slots[item.position])
+        source = self._read(item)
         if item.position not in self._frames:
             out[:], item.checksum = source, self._sums[item.position]
         elif self._decode(item, source, out):
@@ -329,7 +339,7 @@ class ApplyWork(RetrieveWork):
 
     def compute(self, item: WorkItem, source: Bytes, out: Bytes) -> None:
         """The step reads a raw block in its slot."""
-        block = source = self.means.slots.read(self.slots[item.position])
+        block = source = self._read(item)
         if item.position in self._frames:
             block = np.empty(self._frames[item.position], np.uint8)
             if not self._decode(item, source, block):

@@ -9,17 +9,15 @@ from host_driver import custom_step
 @custom_step(version=1, output_bytes=4)
 @numba.njit(fastmath=True)
 def score(source, arguments, target):
-    """Write the highest product of the query in ``arguments`` with one of the block's rows."""
+    """Write the product of the query in ``arguments`` with the mean of the block's rows."""
     query = arguments.view(np.float32)
     if len(query) == 0 or len(source) % (2 * len(query)):
         raise ValueError("the block does not consist of rows as long as the query")
-    rows, best = source.view(np.uint16).reshape(-1, len(query)), np.float32(-3e38)
+    rows, sums = source.view(np.uint16).reshape(-1, len(query)), np.zeros(len(query), np.float32)
     for row in range(len(rows)):
-        product = np.float32(0)
         for at in range(len(query)):
-            product += np.uint32(rows[row, at] << 16).view(np.float32) * query[at]
-        best = max(best, product)
-    target.view(np.float32)[0] = best
+            sums[at] += np.uint32(rows[row, at] << 16).view(np.float32)
+    target.view(np.float32)[0] = (sums * query).sum() / len(rows)
     return 4
 
 

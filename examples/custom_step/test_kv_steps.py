@@ -22,10 +22,10 @@ def context(dpu):
 
 def test_a_host_fetches_only_the_best_block(dpu, context):
     keys, values = context
-    query = values[5, 7]
+    query = values[5].mean(axis=0)
     scores = np.zeros((BLOCKS, 1), np.float32)
     assert dpu.apply(score.step(query.tobytes()), keys, scores).ok.all()
-    assert scores[:, 0] == pytest.approx((values @ query).max(axis=1), rel=1e-4)
+    assert scores[:, 0] == pytest.approx(values.mean(axis=1) @ query, abs=1e-4)
     assert scores.argmax() == 5
     assert len(dpu.get(bytes(keys[scores.argmax()]))) == 2 * ROWS * HEAD_DIM
 

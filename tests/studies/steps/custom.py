@@ -1,11 +1,13 @@
 """The study ``custom-steps``: the example's ``score`` on stored blocks, beside a loop and a host.
 
-A row in ``cpu`` is bytes for each processor second of agent and host together. A tenant's quota
-stands in for the link of 1 GB/s.
+A row in ``cpu`` is bytes for each processor second of agent and host together. For the others,
+Linux limits loopback to 1 GB/s, in a network namespace, which needs root.
 """
 
 from __future__ import annotations
 
+import os
+import subprocess
 import sys
 import time
 from collections.abc import Callable
@@ -18,6 +20,7 @@ import numpy as np
 
 import host_driver
 from host_driver.emulated import LaunchedAgent
+from kvlane.errors import ConfigError
 from kvlane_tools.bench.ceiling.rank import thread_times_ns
 from kvlane_tools.bench.report import Goal, Report, summarise
 from kvlane_tools.bench.rounds import Progress, alternate, rate_gbps
@@ -28,14 +31,15 @@ _EXAMPLE = Path(__file__).parents[3] / "examples" / "custom_step"
 _CONTEXT_BYTES, _HEAD_DIM, _CALLS, _BEST_SHARE = 256 * MIB, 128, 4, 16
 _BLOCK_BYTES = {"2MiB": 2 * MIB, "64KiB": 64 << 10}
 _GOALS = {"score-2MiB-cpu": Goal(0.8), "score-2MiB-1GBps": Goal(5.0)}
+_LIMIT = "tbf rate 8gbit burst 2mb limit 16mb"
 _OPTIONS = (
     f"--set=store.capacity_bytes={4 * _CONTEXT_BYTES}",
     "--set=offload.steps=kv_steps:score",
-    "--set=tenants.slow={gb_per_s: 1}",
     "--set=control.listen=127.0.0.1:0",
     "--ready-json",
     "--exit-on-stdin-eof",
 )
+Side = Callable[[], float]
 
 
 class _Context:
@@ -85,23 +89,37 @@ def _per_processor_second(work: Callable[[], int], agent_pid: int) -> float:
     return _repeated(work) / (spent_ns() - before_ns)
 
 
+def _rate_over_a_slow_link(work: Callable[[], int]) -> float:
+    subprocess.run(["tc", "qdisc", "add", "dev", "lo", "root", *_LIMIT.split()], check=True)
+    try:
+        return rate_gbps(partial(_repeated, work))
+    finally:
+        subprocess.run(["tc", "qdisc", "del", "dev", "lo", "root"], check=True)
+
+
+def _sides(dpu: host_driver.SyncDpu, agent_pid: int, block_bytes: int) -> dict[str, Side]:
+    context = _Context(dpu, block_bytes)
+    return {
+        "cpu": partial(_per_processor_second, context.apply, agent_pid),
+        "a loop": partial(_per_processor_second, context.loop, agent_pid),
+        "1GBps": partial(_rate_over_a_slow_link, context.fetch_the_best),
+        "scoring at the host": partial(_rate_over_a_slow_link, context.fetch_all),
+    }
+
+
 def run(rounds: int, progress: Progress) -> Report:
     """Measure both block sizes over TCP."""
+    if os.geteuid():
+        raise ConfigError(f"{NAME} limits a link, which only root may; run it with sudo")
+    os.unshare(os.CLONE_NEWNET)
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     sys.path.append(str(_EXAMPLE))
     report, config = Report(), host_driver.DriverConfig(transports="tcp")
     for size, block_bytes in _BLOCK_BYTES.items():
         with closing(LaunchedAgent(_OPTIONS)) as agent:
             agent.wait_ready()
-            connect = partial(host_driver.connect_sync, agent.control, config=config)
-            with connect() as free, connect(namespace=host_driver.Namespace(name="slow")) as slow:
-                near, far = _Context(free, block_bytes), _Context(slow, block_bytes)
-                sides: dict[str, Callable[[], float]] = {
-                    "cpu": partial(_per_processor_second, near.apply, agent.pid),
-                    "a loop": partial(_per_processor_second, near.loop, agent.pid),
-                    "1GBps": partial(rate_gbps, partial(_repeated, far.fetch_the_best)),
-                    "scoring at the host": partial(rate_gbps, partial(_repeated, far.fetch_all)),
-                }
-                values = alternate(rounds, sides, progress, report)
+            with host_driver.connect_sync(agent.control, config=config) as dpu:
+                values = alternate(rounds, _sides(dpu, agent.pid, block_bytes), progress, report)
         for side, reference in ("cpu", "a loop"), ("1GBps", "scoring at the host"):
             row = f"score-{size}-{side}"
             compared = values[side], reference, values[reference], _GOALS.get(row)
