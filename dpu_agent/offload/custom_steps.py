@@ -64,6 +64,10 @@ class GuardedStep:
         except StepError as error:
             self.note_failure(error)
             raise
+        except BaseException as error:  # no signal reaches this thread, so the step has raised it
+            failure = StepError(f"the step {self.name} has raised {type(error).__name__}")
+            self.note_failure(failure)
+            raise failure from error
 
     def _turn_off(self, call: StepCall) -> StepError:
         with self._lock:

@@ -139,9 +139,11 @@ class OffloadServer:
         if session_id not in self.pipelines:
             return
         if self._ciphers is not None and self._suits_ciphers(work):
-            cipher = work.pipeline.cipher
-            keyring = cipher.keyring.address if cipher else NULL
-            work.command.use_ciphers(self._ciphers.address, keyring, word_of(work.pipeline.recipe))
+            pipeline, keyring, recipe = work.pipeline, NULL, 0
+            if pipeline.suits_threads:  # a job may suit them although its session's blocks do not
+                keyring = pipeline.cipher.keyring.address if pipeline.cipher else NULL
+                recipe = word_of(pipeline.recipe)
+            work.command.use_ciphers(self._ciphers.address, keyring, recipe)
         for batch in batches:
             if batch.is_long in self._pools.opened:
                 work.open_batches += 1

@@ -69,7 +69,7 @@ class CustomStep:
         source.flags.writeable = False
         try:
             length = _compiled(function)(source, np.frombuffer(arguments, np.uint8), target)
-        except (Exception, SystemExit) as error:
+        except Exception as error:
             # The exception's text may have a tenant's data, so only the log gets it.
             raise StepError(f"the step {self.name} has raised {type(error).__name__}") from error
         if isinstance(length, bool) or not isinstance(length, int | np.integer):

@@ -25,6 +25,7 @@ from tests.support.offload.codec_tables import (
     tables_of,
 )
 from tests.support.offload.pipelines import AES, KeyPlace
+from tests.support.offload.trial_steps import SETTING
 from tests.support.waiting import wait_until
 
 KEYS = keys_of(0, 40)
@@ -35,7 +36,7 @@ BLOCKS, POSITIONS = blocks_of(0, len(KEYS))
 def agent(tmp_path_factory):
     folder = tmp_path_factory.mktemp("coded")
     tables = tables_in(folder / "tables", tables_of(), tables_of(0, reach=0))
-    with running(tables, *KeyPlace(folder).agent_options, memory="32MiB") as agent:
+    with running(tables, SETTING, *KeyPlace(folder).agent_options, memory="32MiB") as agent:
         yield agent
 
 
@@ -217,3 +218,14 @@ def test_the_same_capacity_holds_several_times_the_tokens(tmp_path, step, times)
         for number, key in enumerate(keys_of(3, 200)):
             dpu.store([key.tobytes()], [blocks[number % 8]], positions=[number % 8 * 128])
         assert dpu.stats().store.blocks >= times * 32
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pipeline", ["fast", "flip@1", f"flip@1,{AES}"])
+def test_a_job_leaves_a_pipeline_alone_that_cipher_threads_cannot_run(agent, pipeline):
+    with connect(agent, pipeline) as dpu:
+        keys = host_driver.block_chain(dpu.root_key, range(7, 7 + len(KEYS) * TOKENS), TOKENS)
+        for _ in range(20):  # the first jobs start the cipher threads
+            assert not dpu.compress([bytes(999)]).on_host.any()
+        assert dpu.store(keys, BLOCKS, positions=POSITIONS).ok.all()
+        assert dpu.retrieve(keys, np.zeros_like(BLOCKS)).ok.all()
