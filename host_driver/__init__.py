@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from host_driver.sync import SyncDpu
     from kvlane.capsule import KeyStatus
     from kvlane.codecs.cache_layout import CacheLayout
-    from kvlane.codecs.custom import CustomStep, custom_step
+    from kvlane.codecs.custom import custom_step
     from kvlane.codecs.steps import Step
     from kvlane.keys import adopted_key, block_chain, block_key
     from kvlane.namespace import Namespace
@@ -68,7 +68,6 @@ __all__ = [
     "Conversation",
     "ConversationClient",
     "ConversationRows",
-    "CustomStep",
     "Dpu",
     "DriverConfig",
     "FallbackConfig",
@@ -108,7 +107,6 @@ _HOMES = {
     "OffloadResult": "host_driver.results",
     "RetrieveResult": "host_driver.results",
     "Step": "kvlane.codecs.steps",
-    "CustomStep": "kvlane.codecs.custom",
     "custom_step": "kvlane.codecs.custom",
     "StoreResult": "host_driver.results",
     "SyncConversation": "host_driver.conversations.conversation",

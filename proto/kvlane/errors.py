@@ -219,6 +219,8 @@ GRPC_STATUS: dict[type[KvlaneError], str] = {
     StorageError: "UNAVAILABLE",
     StorageFormatError: "FAILED_PRECONDITION",
     MissingTablesError: "UNAVAILABLE",
+    StepError: "INTERNAL",
+    MissingStepError: "FAILED_PRECONDITION",
     ProgramFailedError: "ABORTED",
 }
 """The ``grpc.StatusCode`` name of each error class; a test checks that none is missing."""

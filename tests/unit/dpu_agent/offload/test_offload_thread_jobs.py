@@ -40,7 +40,8 @@ class Jobs:
     def __init__(self, copier=SEEN, **settings):
         self.rig = CipherRig(copier, **settings)
         self.host = self.rig.host()
-        self.run([Step("sha256")], [b"first"])
+        for step in Step("sha256"), SEAL:  # each profile offers one, which starts the threads
+            self.run([step], [b"first"])
         self.rig.python_commands = 0
 
     def pairs(self, sources, room=ROOM):

@@ -83,6 +83,8 @@ def test_every_metric_is_there_and_nothing_else() -> None:
             },
             saved_tokens={"a tenant": 16},
             transports={("a tenant", "tcp"): 1},
+            step_calls={("score@1", "ok"): 1},
+            step_ns={"score@1": 1},
             data=replace(BUSY.data, busy_ns=[1]),
             evicted_ages=[(1, 2.0)],
             certificate_expires=datetime.fromtimestamp(9, UTC),

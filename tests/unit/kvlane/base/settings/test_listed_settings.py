@@ -35,6 +35,7 @@ _SOUNDS_LIKE_SEVERAL = re.compile(r"\w,\w|separated|^Directories|Several are")
 VALUES = {
     "directories": ["/a b", "/c,d"],
     "pipeline": ["zstd", "aes-256-gcm"],
+    "steps": ["a:one", "b.c:two"],
     "faults": ["drop=0.01", "dup=0.02"],
     "ignore": ["remote_key", "*:ring.c:42"],
     "networks": ["a", "b"],
