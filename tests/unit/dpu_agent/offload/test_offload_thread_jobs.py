@@ -40,8 +40,8 @@ class Jobs:
     def __init__(self, copier=SEEN, **settings):
         self.rig = CipherRig(copier, **settings)
         self.host = self.rig.host()
-        for step in Step("sha256"), SEAL:  # each profile offers one, which starts the threads
-            self.run([step], [b"first"])
+        if self.run([Step("sha256")], [b"first"]) == [KeyStatus.UNSUPPORTED]:
+            self.run([SEAL], [b"first"])  # only a job that the profile offers starts the threads
         self.rig.python_commands = 0
 
     def pairs(self, sources, room=ROOM):
