@@ -245,7 +245,7 @@ CONDITIONS: Mapping[str, Condition] = {
         begins="a custom step has raised an exception or returned no valid length, and for 5 "
         "minutes after",
         meanwhile="those blocks and buffers get STEP_FAILED, and stored ones are kept",
-        remedy="mend the step or its arguments; the log has the traceback",
+        remedy="mend the step or its arguments; the log has the details",
     ),
     "step_hung": Condition(
         begins="a call of a custom step has exceeded its `timeout_ms`, and until it returns",
@@ -363,8 +363,8 @@ CONDITIONS: Mapping[str, Condition] = {
         begins="`backup.restore_from` has met damage or a backup that is older than the record of "
         "clears, lacked data keys, or reported `outdated_values` or `skipped_conversations`",
         meanwhile="the agent serves all that was sound, or of too old a backup only held blocks",
-        remedy="run `kvlane backup restore`, which names the remedy for damage, and then repeat "
-        "the later clears; or accept the loss and restart the agent",
+        remedy="run `kvlane backup restore`, repeat your clears since that backup, and make a new "
+        "backup; or accept the loss and restart the agent",
     ),
     "conversations_lost": Condition(
         begins="`conversations.db` is missing, empty or older than its last acknowledged "

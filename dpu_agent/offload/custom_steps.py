@@ -18,11 +18,12 @@ from dpu_agent.offload.step_threads import StepCall, call_step
 from kvlane.codecs.buffers import Bytes
 from kvlane.codecs.custom import CustomStep
 from kvlane.codecs.steps import CUSTOM, QUANTISE, Step, is_custom, parse_pipeline
-from kvlane.errors import ConfigError, MissingStepError, StepError
+from kvlane.errors import ConfigError, KvlaneError, MissingStepError, StepError
 from kvlane.limits import MAX_CUSTOM_STEPS
 
 _SHOWN_S = 300.0
 """A failure is a condition for so long, and the log gets one traceback in that time."""
+_DECORATE = "write @custom_step(version=1, ...) as the function's topmost decorator"
 _log = logging.getLogger(__name__)
 
 
@@ -145,12 +146,19 @@ class CustomSteps:
 def _loaded(source: str) -> CustomStep:
     try:
         step = resolve_name(source)
+    except KvlaneError as error:
+        raise ConfigError(f"offload.steps: {source}: {error}") from error
+    except (ImportError, AttributeError, ValueError) as error:
+        raise ConfigError(
+            f"offload.steps: {source} cannot be imported ({error}); write module:function, and "
+            f"install the module beside the agent or set PYTHONPATH"
+        ) from error
     except Exception as error:  # the module may raise anything
         raise ConfigError(
-            f"offload.steps: {source} cannot be imported ({type(error).__name__}: {error}); write "
-            f"module:function, and install the module beside the agent or set PYTHONPATH"
+            f"offload.steps: the import of {source} has raised {type(error).__name__} ({error}); "
+            f"mend the module, and {_DECORATE}"
         ) from error
     if not isinstance(step, CustomStep):
-        raise ConfigError(f"offload.steps: {source} is no step; decorate it with @custom_step")
+        raise ConfigError(f"offload.steps: {source} is no step; {_DECORATE}")
     step.prepare()
     return step

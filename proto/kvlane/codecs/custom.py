@@ -119,7 +119,7 @@ def _compiled(function: Any) -> StepFunction:
         except numba.NumbaError as error:
             raise ConfigError(
                 f"numba cannot compile {function.__name__} for three arrays of uint8, of which "
-                f"the first two are read-only; mend it: {error}"
+                f"the first two are read-only; mend it: {' '.join(str(error).split())}"
             ) from error
     return compiled
 
