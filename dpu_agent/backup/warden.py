@@ -137,7 +137,7 @@ class Warden:
                     self.parts.keeper.ledger.catalogue.note_restore()
                 if not outcome.is_flawed:
                     self._flaws["blocks_discarded"] = self._flaws["restore_incomplete"] = ""
-                    self._missed.has_cleared_all = False
+                    self._missed.note_whole_restore()
             return outcome
 
         def prune(at: Repository, told: Advance) -> TaskOutcome:

@@ -86,6 +86,10 @@ class MissedClears:
         self.once_persistent = once_persistent
         await self._save(Gap(backup_ms, log_id=log_id.hex()))
 
+    def note_whole_restore(self) -> None:
+        """Note that a command has brought all of a backup back. Any thread may call."""
+        self.has_cleared_all = False
+
     async def repeat(self, *, will_serve: bool = False) -> None:
         """Repeat or owe the record's clears after the backup, or raise a ``KvlaneError``."""
         async with self._turn:

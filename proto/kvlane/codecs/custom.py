@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import functools
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 
+from kvlane.codecs._custom_kernels import compiled
 from kvlane.codecs.buffers import Bytes, put
 from kvlane.codecs.steps import Step, StepDefinition, require_custom_name
 from kvlane.errors import ConfigError, StepError
@@ -56,7 +55,7 @@ class CustomStep:
     def prepare(self) -> None:
         """Compile the numba functions, or raise ``ConfigError``."""
         for function in filter(None, (self.function, self.inverse)):
-            _compiled(function)
+            compiled(function)
 
     def run(self, source: Bytes, arguments: bytes, target_bytes: int, *, undo: bool) -> Bytes:
         """Return the output, or raise ``StepError``.
@@ -68,7 +67,7 @@ class CustomStep:
         source, target = source.view(), np.zeros(target_bytes, np.uint8)
         source.flags.writeable = False
         try:
-            length = _compiled(function)(source, np.frombuffer(arguments, np.uint8), target)
+            length = compiled(function)(source, np.frombuffer(arguments, np.uint8), target)
         except Exception as error:
             # The exception's text may have a tenant's data, so only the log gets it.
             raise StepError(f"the step {self.name} has raised {type(error).__name__}") from error
@@ -103,25 +102,6 @@ def custom_step(
         return CustomStep(name, function, inverse, output_bytes, output_ratio, timeout_ms)
 
     return define
-
-
-@functools.cache
-def _compiled(function: Any) -> StepFunction:
-    """Compile a numba function for the three arrays, and so that it releases the GIL."""
-    compiled: StepFunction = function
-    if hasattr(function, "targetoptions"):
-        import numba
-
-        given = numba.types.Array(numba.uint8, 1, "C", readonly=True)
-        options = function.targetoptions | {"nogil": True, "locals": function.locals}
-        try:
-            compiled = numba.jit([(given, given, numba.uint8[::1])], **options)(function.py_func)
-        except numba.NumbaError as error:
-            raise ConfigError(
-                f"numba cannot compile {function.__name__} for three arrays of uint8, of which "
-                f"the first two are read-only; mend it: {' '.join(str(error).split())}"
-            ) from error
-    return compiled
 
 
 def bound(step: Step, nbytes: int) -> int | None:
