@@ -41,7 +41,6 @@ UNRESTORED = "unrestored"
 _UNDOES = "Blocks and conversations that were deleted after this backup are back."
 _UNDOES_ALONE = "The clears after this backup are repeated next; all else that was deleted is back."
 _UNDOES_NOTHING = "The cluster's deletions and clears after this backup are repeated next."
-_TOO_OLD = "the backup is older than the record of clears, so only its held blocks are restored"
 _log = logging.getLogger(__name__)
 
 
@@ -90,8 +89,8 @@ class Warden:
         self.parts, self.tasks, self._missed = parts, parts.tasks, missed
         environment = parts.environment
         self._failures: dict[str, str] = {}
-        self._flaws: dict[str, str] = {}
-        """The conditions that the start or a recovery has left, each with its cause."""
+        self._discarded = parts.files.discarded_blocks if parts.files else 0
+        """The persistent or held blocks that the start has discarded, until a restore."""
         # Without files, all data ends with the run.
         run_id = environment.random.randbytes(_LOG_ID_BYTES)
         log_id = parts.files.log_id if parts.files else run_id
@@ -101,10 +100,6 @@ class Warden:
         )
         self._log_ids: dict[str, bytes] = {}
         """The log of each backup in the target, at the last look."""
-        if parts.files and (discarded := parts.files.discarded_blocks):
-            self._flaws["blocks_discarded"] = (
-                f"{discarded} persistent or held blocks did not fit at the start"
-            )
         self._looking = threading.Lock()
         self._duty = _opened_duty(parts)
         config = parts.config()
@@ -136,8 +131,8 @@ class Warden:
                 if "outdated_conversations" not in outcome.figures:
                     self.parts.keeper.ledger.catalogue.note_restore()
                 if not outcome.is_flawed:
-                    self._flaws["blocks_discarded"] = self._flaws["restore_incomplete"] = ""
-                    self._missed.note_whole_restore()
+                    self._discarded = 0
+                    self.parts.on_loop(self._missed.note_flaw(""))
             return outcome
 
         def prune(at: Repository, told: Advance) -> TaskOutcome:
@@ -220,9 +215,13 @@ class Warden:
 
     def causes(self) -> dict[str, str]:
         """Return the present conditions."""
-        causes = {name: cause for name, cause in self._flaws.copy().items() if cause}
-        if self._missed.has_cleared_all:
-            causes["restore_incomplete"] = _TOO_OLD
+        causes = {}
+        if count := self._discarded:
+            causes["blocks_discarded"] = (
+                f"{count} persistent or held blocks did not fit at the start"
+            )
+        if flaw := self._missed.gap.flaw:
+            causes["restore_incomplete"] = flaw
         if self.parts.config().backup.target:
             causes |= self._own.causes()
             if failures := [*filter(None, [*self._failures.values(), self.clears.failure])]:
@@ -279,6 +278,8 @@ class Warden:
                     f"backup.restore_from: {error}. Without that setting, the agent starts with "
                     f"what it has"
                 ) from error
+        if not url:  # the operator accepts what the restore has left out
+            await self._missed.note_flaw("")
         await self._missed.repeat(will_serve=not config.cluster.listen)
         for mark in marks:
             try:
@@ -306,7 +307,7 @@ class Warden:
                     cause = f"{skipped} conversations of backup {backup} do not fit the catalogue"
             except StorageFormatError as error:
                 cause = str(error)
-        self._flaws["restore_incomplete"] = cause_in(cause)
+        await self._missed.note_flaw(cause_in(cause))
 
     def _newest_usable(self, url: str) -> tuple[str, str]:
         """Return the backup, and the reason if it is not the newest."""

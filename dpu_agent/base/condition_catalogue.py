@@ -364,7 +364,7 @@ CONDITIONS: Mapping[str, Condition] = {
         "clears, lacked data keys, or reported `outdated_values` or `skipped_conversations`",
         meanwhile="the agent serves all that was sound, or of too old a backup only held blocks",
         remedy="run `kvlane backup restore`, repeat your clears since that backup, and make a new "
-        "backup; or accept the loss and restart the agent",
+        "backup; or accept the loss, and start once without `backup.restore_from`",
     ),
     "conversations_lost": Condition(
         begins="`conversations.db` is missing, empty or older than its last acknowledged "

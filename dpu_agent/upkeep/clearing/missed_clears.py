@@ -35,6 +35,7 @@ from kvlane.errors import StorageFormatError
 from kvlane.limits import MAX_CLEARED_NAMES
 
 _FORMAT = FileFormat("missed-clears.json", version=2, first_with_checksum=1)
+_TOO_OLD = "the backup is older than the record of clears, so only its held blocks are restored"
 _log = logging.getLogger(__name__)
 
 
@@ -50,6 +51,10 @@ class Gap(NamedTuple):
     """The removals that some node has yet to run."""
     log_id: str = ""
     """The log of the backup, in hexadecimal."""
+    record_start_ms: int = 0
+    """The start of the record at the last repeat, or 0 once it has filled up."""
+    flaw: str = ""
+    """The cause for which the restore is incomplete."""
 
     def has(self, time_ms: int) -> bool:
         """Return whether the restored blocks have missed a clear that ended at this time."""
@@ -67,8 +72,6 @@ class MissedClears:
         self.gap, self.once_persistent = Gap(), KeySet()
         self.run_here: set[str] = set()
         """The removals that this node has run since it came to owe them."""
-        self.has_cleared_all = False
-        """Whether the restored backup was older than the record."""
         try:
             self.gap = max(self._file.read(), default=self.gap, key=_progress_of)
         except StorageFormatError as error:
@@ -84,18 +87,25 @@ class MissedClears:
     async def note_restore(self, backup_ms: int, log_id: bytes, once_persistent: KeySet) -> None:
         """Precedes a restore, which without files adds its persistent blocks to the set."""
         self.once_persistent = once_persistent
-        await self._save(Gap(backup_ms, log_id=log_id.hex()))
+        start_ms = self._parts.agent.generations.record.start_ms
+        await self._save(Gap(backup_ms, log_id=log_id.hex(), record_start_ms=start_ms))
 
-    def note_whole_restore(self) -> None:
-        """Note that a command has brought all of a backup back. Any thread may call."""
-        self.has_cleared_all = False
+    async def note_flaw(self, flaw: str) -> None:
+        """Keep the cause for which the restore is incomplete, or end it with ""."""
+        async with self._turn:
+            if flaw != self.gap.flaw:
+                await self._save(self.gap._replace(flaw=flaw))
 
     async def repeat(self, *, will_serve: bool = False) -> None:
         """Repeat or owe the record's clears after the backup, or raise a ``KvlaneError``."""
         async with self._turn:
-            while self.gap.backup_ms and (missed := self._after_backup()):
+            while self.gap.backup_ms:
+                await self._check_record()
+                if not (missed := self._after_backup()):
+                    break
                 if self.are_awaited:
-                    await self._run_after_backup(missed)
+                    for taken in joined(map(parse_removal, missed)):
+                        await self._run(taken)
                     await self._note(missed, ())
                 else:
                     owed = (parse_removal(text).as_of(end_ms) for text, end_ms in missed.items())
@@ -145,14 +155,29 @@ class MissedClears:
         left = (e for e in removals.keys() - gap.repeated if gap.has(removals[e]))
         return {e: removals[e] for e in sorted(left) if not is_miss(e)}
 
-    async def _run_after_backup(self, texts: Collection[str]) -> None:
-        """A clear that the record has lost may have taken anything. The backup keeps the blocks."""
-        if self._parts.agent.generations.record.may_lack_removals_since(self.gap.backup_ms):
+    async def _check_record(self) -> None:
+        """Remove the restored blocks if the record has lost clears that this node never saw.
+
+        Such a clear may have taken anything, and the backup keeps the blocks. A record that fills
+        up while this node follows it brings no clear of the gap, and no earlier start.
+        """
+        gap, record = self.gap, self._parts.agent.generations.record
+        if not gap.record_start_ms:
+            return
+        if not record.may_lack_removals_since(gap.backup_ms):
+            checked = gap._replace(record_start_ms=record.start_ms)
+        elif not (missed := self._after_backup()) and record.start_ms >= gap.record_start_ms:
+            checked = gap._replace(record_start_ms=0)
+        elif self.are_awaited:
             await self._run(Taken(Scope(""), all_persistent=True))
-            self.has_cleared_all = True
-        else:
-            for taken in joined(map(parse_removal, texts)):
-                await self._run(taken)
+            repeated = (*gap.repeated, *missed)
+            checked = gap._replace(record_start_ms=0, flaw=_TOO_OLD, repeated=repeated)
+        else:  # other nodes' persistent blocks may be the only copies, so they lose only cache
+            await self._run(Taken(Scope(""), persistent_before_ms=gap.serving_ms))
+            await self._note((), Taken(Scope("")).texts())
+            checked = self.gap._replace(record_start_ms=0, flaw=_TOO_OLD)
+        if checked != gap:
+            await self._save(checked)
 
     async def _run(self, taken: Taken) -> None:
         work = partial(self._remove, taken)
@@ -198,4 +223,5 @@ def _progress_of(gap: Gap) -> tuple[int, ...]:
 def _parse(saved: dict[str, Any]) -> Gap:
     repeated, owed = tuple(map(str, saved["repeated"])), tuple(map(str, saved.get("owed", ())))
     times_ms = int(saved["backup_ms"]), int(saved["serving_ms"])
-    return Gap(*times_ms, repeated, owed, str(saved.get("log_id", "")))
+    log_id, start_ms = str(saved.get("log_id", "")), int(saved.get("record_start_ms", 0))
+    return Gap(*times_ms, repeated, owed, log_id, start_ms, str(saved.get("flaw", "")))

@@ -104,10 +104,12 @@ def test_a_node_repeats_its_clusters_later_clears_before_it_serves(tmp_path, is_
         assert counts(new) == counts(other) == LEFT
 
 
-def serve_without_the_record(cluster, folder):
+def serve_without_the_record(cluster, folder, later_clears=0):
     """Return a restored node, and a function that starts one which knows of the clears."""
     with clusters.cluster_of(0, clusters.shared(copies=1)) as former:
-        _, options = lose_a_cleared_node(former, folder)
+        other, options = lose_a_cleared_node(former, folder)
+        if later_clears:
+            clear_others(other, later_clears)
     shutil.rmtree(folder / "target/clears")
     new = cluster.add(*options)
     assert counts(new) == [len(CACHE) + len(KEPT)] * len(NAMES)
@@ -308,6 +310,48 @@ def test_a_backup_that_is_older_than_the_clusters_record_costs_other_nodes_nothi
         assert not any(counts(new))
         assert PLAIN.count(new, "bank", [20])
         wait_until(lambda: "older than" in conditions_of(new).get("restore_incomplete", ""))
+
+
+@pytest.mark.parametrize("cause", ["older than", "clears/"])
+def test_an_incomplete_restore_shows_after_kills_until_the_loss_is_accepted(tmp_path, cause):
+    with running(*files_at(tmp_path / "old"), target_in(target := tmp_path / "target")) as agent:
+        back_up_and_clear(agent)
+        clear_others(agent, MAX_CLEARED_NAMES)
+    if cause == "clears/":
+        next((target / "clears").iterdir()).write_text("damaged")
+    for _ in ("restore", "restart"):
+        with running(*files_at(tmp_path / "new"), *both(target)) as agent:
+            wait_until(lambda: cause in conditions_of(agent).get("restore_incomplete", ""))
+            agent.kill()
+    for options in [target_in(target)], both(target):
+        with running(*files_at(tmp_path / "new"), *options) as agent:
+            assert "restore_incomplete" not in conditions_of(agent)
+
+
+def test_a_late_record_that_has_lost_clears_takes_only_the_restored_blocks(tmp_path):
+    with clusters.cluster_of(0, clusters.shared(copies=1)) as cluster:
+        peer = cluster.add(*clusters.files_in(tmp_path / "peer"))
+        PLAIN.store(peer, "bank", [20])
+        new, add_witness = serve_without_the_record(cluster, tmp_path, MAX_CLEARED_NAMES)
+        assert counts(peer) == counts(new)  # the peer caches what it has fetched
+        PLAIN.store(new, "bank", [21])
+        late = add_witness()
+        wait_until(lambda: "older than" in conditions_of(new).get("restore_incomplete", ""))
+        wait_until(lambda: "all tenants has ended on all running" in new.log.read_text())
+        assert not any(counts(new) + counts(peer) + counts(late))
+        assert PLAIN.count(late, "bank", [20, 21]) == 2
+
+
+def test_a_record_that_fills_up_after_a_restore_takes_no_restored_block(tmp_path):
+    with clusters.cluster_of(0, clusters.shared(copies=1)) as cluster:
+        other, options = lose_a_cleared_node(cluster, tmp_path)
+        new = cluster.add(*options)
+        cluster.settle()
+        for each in other, new:
+            clear_others(each, MAX_CLEARED_NAMES)
+        new = clusters.restart(cluster, new, *options)
+        assert counts(new) == LEFT
+        assert "restore_incomplete" not in conditions_of(new)
 
 
 def test_thousands_of_later_clears_take_only_their_blocks(tmp_path):

@@ -65,6 +65,20 @@ def test_a_returning_node_runs_a_missed_clear_once_before_it_serves(
     assert "repeated clear" not in again.log.read_text()
 
 
+def test_a_node_that_is_known_only_from_the_list_on_disk_runs_a_missed_clear(cluster, tmp_path):
+    first, away, third = cluster.agents
+    for each in away, third, first:
+        each.kill()
+    first = cluster.add(*clusters.files_in(tmp_path / "a"), f"--set=cluster.listen={first.address}")
+    cluster.add(*clusters.files_in(tmp_path / "c"), f"--set=cluster.listen={third.address}")
+    assert "clears itself" in run(first, "clear --yes --tenant=shop --persistent", 1)["notes"][0]
+    back = cluster.add(*clusters.files_in(tmp_path / "b"))
+    clusters.await_repair(cluster)
+    wait_until(lambda: "all running nodes" in back.log.read_text())  # it might have had 0.4.0
+    assert kept(first) == kept(back) == [0, len(KEPT)]
+    assert PLAIN.count(first, "shop", CACHE) == 0
+
+
 def test_a_missed_clear_of_cache_spares_persistent_blocks(cluster, tmp_path):
     first, away, _ = cluster.agents
     away.process.terminate()
