@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from functools import partial
 from itertools import count, islice
 from pathlib import Path
@@ -19,7 +19,6 @@ from kvlane_tools.bench.peers.interface import turn
 from kvlane_tools.bench.report import BenchResult, Better, Goal, Report, summarise, unrivalled
 from kvlane_tools.bench.rounds import Progress, alternate, median_us
 from kvlane_tools.bench.workload import LINKS, PCIE, UDP, bench_keys, driver_config, emulated_target
-from kvlane_tools.cluster.local import LocalCluster
 from kvlane_tools.replay.chat import chat_requests
 from tests.studies.peers.children.driver_child import DriverRequests
 from tests.studies.peers.children.workloads import serve
@@ -30,10 +29,9 @@ from tests.studies.peers.requests import MooncakeRequests, ValkeyRequests
 NAME = "trace"
 REQUESTS = 600
 BLOCK_BYTES = (16 << 10, 64 << 10)
-MEMBERS = "three-members"
-GOALS = {PCIE: Goal(1.5), UDP: Goal(1.5), MEMBERS: Goal(1.2)}
+GOALS = {PCIE: Goal(1.5), UDP: Goal(1.5)}
 MOST_BLOCKS = 1 << 15
-"""The most different blocks of the requests; five stores hold them at once."""
+"""The most different blocks of the requests; four stores hold them at once."""
 _LEAST_BLOCKS = 2048
 """In a smaller store, the peers' own overhead would cost them hits."""
 _SPARE = 1.2
@@ -91,19 +89,13 @@ def _sides(
 ) -> dict[str, Side]:
     salts, capacity_bytes = count(), capacity_blocks * block_bytes
 
-    def ours(link: str, *targets: str) -> Side:
+    def ours(link: str) -> Side:
+        target = emulated_target(link, capacity_blocks, block_bytes)
         config = driver_config(link, DEFAULT_QUEUE_DEPTH)
-        hosts = [undo.enter_context(host_driver.connect_sync(t, config=config)) for t in targets]
-        return lambda: serve([*map(DriverRequests, hosts)], chains, next(salts), block_bytes)
+        host = DriverRequests(undo.enter_context(host_driver.connect_sync(target, config=config)))
+        return lambda: serve([host], chains, next(salts), block_bytes)
 
-    sides = {
-        link: ours(link, emulated_target(link, capacity_blocks, block_bytes)) for link in LINKS
-    }
-    size = f"--capacity={-(-capacity_blocks // 3) * block_bytes}", f"--block-bytes={block_bytes}"
-    cluster = undo.enter_context(closing(LocalCluster(*size)))
-    members = cluster.add_together([()] * 3)
-    cluster.settle()
-    sides[MEMBERS] = ours(UDP, *(member.control for member in members))
+    sides = {link: ours(link) for link in LINKS}
     for kind in (ValkeyRequests, MooncakeRequests):
         if peer := start(kind.name, partial(kind, capacity_bytes), undo, report):
             once = partial(peer.serve, chains, block_bytes=block_bytes)

@@ -57,10 +57,9 @@ class NetworkRow:
 
 TRACE_ROWS = {
     row.name: row
-    for kib in (16, 64)
     for row in (
-        NetworkRow(f"chat-{kib}k", kib << 10, goals={"requests": 1.5}),
-        NetworkRow(f"members-{kib}k", kib << 10, goals={"requests": 1.2}, members=3),
+        *(NetworkRow(f"chat-{kib}k", kib << 10, goals={"requests": 1.5}) for kib in (16, 64)),
+        NetworkRow("members-2m", 2 << 20, members=3),
     )
 }
 

@@ -90,17 +90,18 @@ class LabStore(BenchPeer, ABC):
 
     def _start_pair(self, command: list[str], port: int, connect: str, **settings: Any) -> None:
         """Start a server on the first machine, and connect a ``SocketClient`` by that method."""
-        setup = self._setup
-        host, server = setup.lab.host, setup.lab.servers[0]
+        self._start_server(server := self._setup.lab.servers[0], command, port)
+        self._start_client(connect, host=server.ipv4, port=port, **settings)
+
+    def _start_server(self, server: LabMachine, command: list[str], port: int) -> None:
         with inside(server.path):
-            process = self._own(PeerProcess(self.name, lambda _: [*setup.prefix(server), *command]))
-            process.connect((server.ipv4, port)).close()
-        with inside(host.path):
-            self.client = self._own(own_child(SOCKET_CLIENT, setup.prefix(host)))
-        tls_directory = setup.tls_directory("host")
-        self.client.call(
-            connect, host=server.ipv4, port=port, tls_directory=tls_directory, **settings
-        )
+            words = [*self._setup.prefix(server), *command]
+            self._own(PeerProcess(self.name, lambda _: words)).connect((server.ipv4, port)).close()
+
+    def _start_client(self, connect: str, **settings: Any) -> None:
+        with inside((host := self._setup.lab.host).path):
+            self.client = self._own(own_child(SOCKET_CLIENT, self._setup.prefix(host)))
+        self.client.call(connect, tls_directory=self._setup.tls_directory("host"), **settings)
 
 
 class LabKvlane(LabStore):
@@ -173,15 +174,32 @@ class LabValkey(LabStore):
     _port, _sockets = 6379, 1
 
     def _start(self, setup: StoreSetup) -> None:
-        command = valkey_cache_command(setup.capacity_bytes)
-        command += ["--bind", setup.lab.servers[0].ipv4, "--protected-mode", "no"]
+        command = self._command(setup.lab.servers[0])
+        self._start_pair(command, self._port, "connect_valkey", sockets=self._sockets)
+
+    def _command(self, server: LabMachine) -> list[str]:
+        setup = self._setup
+        command = valkey_cache_command(setup.capacity_bytes // len(setup.lab.servers))
+        command += ["--bind", server.ipv4, "--protected-mode", "no"]
         command += ["--dir", str(setup.folder)]
         command += ["--tls-port" if setup.has_tls else "--port", str(self._port)]
         if folder := setup.tls_directory("agent"):
             command += ["--tls-ca-cert-file", f"{folder}/ca.pem"]
             command += ["--tls-cert-file", f"{folder}/cert.pem"]
             command += ["--tls-key-file", f"{folder}/key.pem"]
-        self._start_pair(command, self._port, "connect_valkey", sockets=self._sockets)
+        return command
+
+
+class LabShardedValkeys(LabValkey):
+    """A Valkey on each server. They share the capacity, and the client knows each key's shard."""
+
+    name = f"sharded {VALKEY}s"
+
+    def _start(self, setup: StoreSetup) -> None:
+        for server in setup.lab.servers:
+            self._start_server(server, self._command(server), self._port)
+        hosts = [server.ipv4 for server in setup.lab.servers]
+        self._start_client("connect_shards", hosts=hosts, port=self._port)
 
 
 class LabValkeyOfFourSockets(LabValkey):

@@ -3,28 +3,32 @@
 from __future__ import annotations
 
 import tempfile
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, nullcontext
 from dataclasses import dataclass
 from functools import partial
-from itertools import count
+from itertools import count, islice
 from pathlib import Path
 
 import numpy as np
 
 from kvlane.control.tls import make_certificates
 from kvlane.errors import KvlaneError
+from kvlane.trace import read_trace
 from kvlane_tools.bench.lab import Lab
 from kvlane_tools.bench.peers.interface import turn
 from kvlane_tools.bench.report import BenchResult, FailedBench, Goal, Report, summarise, unrivalled
 from kvlane_tools.bench.rounds import Progress, alternate
 from kvlane_tools.bench.workload import MIB
+from kvlane_tools.replay.chat import chat_requests
 from tests.studies.data_path.trace import first_chains, room_blocks
 from tests.studies.network.rows import CALL_ROWS, TRACE_ROWS, NetworkRow
 from tests.studies.network.stores import (
     LabKvlane,
     LabMemcached,
     LabMooncake,
+    LabShardedValkeys,
     LabSocket,
     LabStore,
     LabValkey,
@@ -41,8 +45,9 @@ _CAPACITY_BYTES = 256 * MIB
 _FILL_BYTES = 352 * MIB
 """More than the capacity, since Valkey has room for its overhead too."""
 _REQUESTS = 200
-_CLUSTER_REQUESTS = 600
-"""A chat trace's first requests share few blocks, so members would hardly fetch from each other."""
+_CLUSTER_BLOCKS = 600
+_CLUSTER_ROOM = 1.5
+"""Valkey's allocator rounds a block of 2 MiB up by a quarter."""
 Measured = dict[str, list[Turn]]
 """Each product's turns."""
 
@@ -96,9 +101,12 @@ class _Trial:
         return alternate(self.rounds, _by_name(sides), self.progress, self.report)
 
     def serve(self, trace: Path | None) -> Measured:
-        chains = first_chains(trace, _CLUSTER_REQUESTS if self.row.members > 1 else _REQUESTS)
+        if self.row.members > 1:
+            chains, room = _first_conversations(trace), int(_CLUSTER_ROOM * _CLUSTER_BLOCKS)
+        else:
+            room = room_blocks(chains := first_chains(trace, _REQUESTS))
         block_bytes = self.row.block_bytes
-        ours, peers = self._start_stores(room_blocks(chains) * block_bytes)
+        ours, peers = self._start_stores(room * block_bytes)
         sides = {
             store: partial(trace_turn, store, chains, block_bytes, count())
             for store in (ours, *peers)
@@ -114,7 +122,7 @@ class _Trial:
             make_certificates(folder, [server.ipv4 for server in self.lab.servers], ["host"])
         setup = StoreSetup(self.lab, folder, capacity_bytes, row.has_tls, not row.blocks)
         ours = self.undo.enter_context(closing(LabKvlane(setup)))
-        kinds: list[type[LabStore]] = [LabValkey]
+        kinds: list[type[LabStore]] = [LabShardedValkeys if row.members > 1 else LabValkey]
         kinds += [LabMemcached, LabSocket] if row.blocks else []
         kinds += [LabValkeyOfFourSockets] if row.is_far else []
         kinds += [LabMooncake] if not row.has_tls and row.members == 1 else []
@@ -125,6 +133,20 @@ class _Trial:
         """Give each side an uncounted turn; return those that have not failed."""
         left = alternate(0, _by_name(sides), self.progress, self.report)
         return [store for store in sides if store.name in left]
+
+
+def _first_conversations(trace: Path | None) -> list[list[int]]:
+    """Return all requests of as many conversations as fit. A second block tells a conversation."""
+    requests = read_trace(trace) if trace else islice(chat_requests(1), _REQUESTS)
+    chains = [list(request.block_ids) for request in requests if request.block_ids]
+    conversations, blocks, chosen = defaultdict(set), set[int](), set()
+    for chain in chains:
+        conversations[*chain[:2]].update(chain)
+    for first, own in conversations.items():
+        if len(blocks | own) <= _CLUSTER_BLOCKS:
+            blocks |= own
+            chosen.add(first)
+    return [chain for chain in chains if (*chain[:2],) in chosen]
 
 
 def _by_name[T](sides: Mapping[LabStore, Callable[[], T]]) -> dict[str, Callable[[], T]]:
@@ -152,7 +174,7 @@ def _compared(
     row: NetworkRow, quantity: str, unit: str, values: dict[str, list[float]]
 ) -> Iterator[BenchResult]:
     name, ours = f"{NAME}-{row.name}-{quantity}", values.pop(LabKvlane.name)
-    rival = BEST_STORE if row.blocks else LabValkey.name
+    rival = BEST_STORE if row.blocks else (LabShardedValkeys if row.members > 1 else LabValkey).name
     if LabValkey.name in values and LabMemcached.name in values:
         better = max if unit == "MB/s" else min
         values = {rival: [*map(better, values[LabValkey.name], values[LabMemcached.name])]} | values

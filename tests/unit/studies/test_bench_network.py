@@ -108,7 +108,7 @@ def test_the_delay_line_carries_both_directions():
     [
         ("tls-3x100KiB", "store"),
         ("bottleneck-8x2MiB", "store"),
-        pytest.param("members-16k", "requests", marks=pytest.mark.long),
+        pytest.param("members-2m", "requests", marks=pytest.mark.long),
     ],
 )
 def test_a_row_is_measured(row, quantity):
