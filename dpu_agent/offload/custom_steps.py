@@ -1,6 +1,7 @@
 """The operator's custom steps: their loading, their conditions, and their counters.
 
-A step that hangs stays off until that call has returned, which bounds the threads left behind.
+A step that hangs stays off for its tenant until that call has returned. With several such tenants
+it is off for all, which bounds the threads left behind.
 """
 
 from __future__ import annotations
@@ -10,16 +11,16 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pkgutil import resolve_name
 
 from dpu_agent.offload.step_threads import StepCall, call_step
 from kvlane.codecs.buffers import Bytes
 from kvlane.codecs.custom import CustomStep
-from kvlane.codecs.steps import CUSTOM, QUANTISE, Step, is_custom, parse_pipeline
+from kvlane.codecs.steps import QUANTISE, Step, is_custom, parse_pipeline
 from kvlane.errors import ConfigError, KvlaneError, MissingStepError, StepError
-from kvlane.limits import MAX_CUSTOM_STEPS
+from kvlane.limits import MAX_CUSTOM_STEPS, MAX_HUNG_TENANTS
 
 _SHOWN_S = 300.0
 """A failure is a condition for so long, and the log gets one traceback in that time."""
@@ -28,25 +29,29 @@ _log = logging.getLogger(__name__)
 
 
 class GuardedStep:
-    """Implements ``StepDefinition``. Any thread may call."""
+    """A step with its time limit, conditions and counters. Any thread may call."""
 
     def __init__(self, step: CustomStep) -> None:
         self.name, self.bound = step.name, step.bound
         self.has_inverse = step.inverse is not None
         self._step, self._lock = step, threading.Lock()
-        self._hung: list[StepCall] = []
+        self._hung: list[tuple[str, StepCall]] = []
+        """The calls that were left behind, each with its tenant."""
         self._failure = 0.0, ""
         """The end of the condition, and its cause."""
         self.calls, self.spent_ns = Counter(ok=0, failed=0), 0
 
-    def run(self, source: Bytes, arguments: bytes, target_bytes: int, *, undo: bool) -> Bytes:
+    def run_for(
+        self, tenant: str, source: Bytes, arguments: bytes, target_bytes: int, undo: bool
+    ) -> Bytes:
         """See ``CustomStep.run``."""
         begun_ns, outcome = time.monotonic_ns(), "failed"
         try:
-            if self._is_off():
+            if self._hung and (tenant in (off := self._off_for()) or len(off) >= MAX_HUNG_TENANTS):
                 raise StepError(self._hang())
             run = partial(self._run, source, arguments, target_bytes, undo)
-            output, outcome = call_step(run, StepCall(self._step.timeout_ms, self._turn_off)), "ok"
+            call = StepCall(self._step.timeout_ms, partial(self._turn_off, tenant))
+            output, outcome = call_step(run, call), "ok"
             return output
         finally:
             with self._lock:
@@ -57,7 +62,7 @@ class GuardedStep:
         """Return the present conditions."""
         until_s, cause = self._failure
         causes = {"step_failed": cause} if time.monotonic() < until_s else {}
-        return causes | ({"step_hung": self._hang()} if self._is_off() else {})
+        return causes | ({"step_hung": self._hang()} if self._off_for() else {})
 
     def _run(self, source: Bytes, arguments: bytes, target_bytes: int, undo: bool) -> Bytes:
         try:
@@ -70,10 +75,10 @@ class GuardedStep:
             self.note_failure(failure)
             raise failure from error
 
-    def _turn_off(self, call: StepCall) -> StepError:
+    def _turn_off(self, tenant: str, call: StepCall) -> StepError:
         with self._lock:
-            self._hung = [*(each for each in self._hung if not each.has_returned), call]
-        _log.error("%s, so the step is off until that call returns", self._hang())
+            self._hung = [*(e for e in self._hung if not e[1].has_returned), (tenant, call)]
+        _log.error("%s, so the step is off for %r until that call returns", self._hang(), tenant)
         return StepError(self._hang())
 
     def note_failure(self, error: StepError) -> None:
@@ -82,11 +87,27 @@ class GuardedStep:
             self._failure = now_s + _SHOWN_S, error.cause
             _log.error("%s", error, exc_info=error.__cause__)
 
-    def _is_off(self) -> bool:
-        return not all(each.has_returned for each in self._hung)
+    def _off_for(self) -> set[str]:
+        return {tenant for tenant, call in self._hung if not call.has_returned}
 
     def _hang(self) -> str:
         return f"a call of the step {self.name} has not returned in {self._step.timeout_ms} ms"
+
+
+@dataclass(frozen=True, slots=True)
+class TenantStep:
+    """Implements ``StepDefinition`` for one tenant's calls."""
+
+    guarded: GuardedStep
+    tenant: str
+
+    def bound(self, nbytes: int) -> int:
+        """See ``CustomStep.bound``."""
+        return self.guarded.bound(nbytes)
+
+    def run(self, source: Bytes, arguments: bytes, target_bytes: int, *, undo: bool) -> Bytes:
+        """See ``CustomStep.run``."""
+        return self.guarded.run_for(self.tenant, source, arguments, target_bytes, undo)
 
 
 class CustomSteps:
@@ -123,11 +144,10 @@ class CustomSteps:
             raise MissingStepError(f"{cause}; add it to offload.steps")
         return step
 
-    def defined(self, step: Step) -> Step:
+    def defined(self, step: Step, tenant: str) -> Step:
         """Give a host's step its definition, if it is custom and the agent has it."""
-        if step.kind != CUSTOM:
-            return step
-        return replace(step, definition=self.by_name.get(step.algorithm))
+        guarded = self.by_name.get(step.algorithm)
+        return replace(step, definition=TenantStep(guarded, tenant)) if guarded else step
 
     def ways(self) -> list[tuple[str, bool]]:
         """Return the steps in each direction that they have."""

@@ -66,7 +66,7 @@ class Offload:
         slots = SlotBytes(blocks.store, blocks.pool.arena, lower)
         slots.on_deleted = lambda keys: self.on_unreadable(keys)
         longest = longest_plain_bytes(*sizes)
-        means = Means(self.accelerators, slots, longest, Counter(), self.pools, self.customs)
+        means = Means(self.accelerators, slots, longest, Counter(), self.pools)
         long_bytes = long_area_bytes(self.accelerators.max_buffer_bytes, *sizes)
         lane_number = self.pools.add_lane(long_bytes)
         return OffloadServer(blocks.pool.device, means, self._threads, in_lane, lane_number)

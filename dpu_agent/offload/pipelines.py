@@ -133,6 +133,7 @@ class Pipeline:
         calibration: Calibration | None = None,
         missing: MissingKeys | None = None,
         customs: CustomSteps | None = None,
+        tenant: str = "",
     ) -> None:
         """A calibrated step encodes with ``calibration``; decoding finds its own in ``tables``."""
         self.algorithms = tuple(filter(None, recipe.names))
@@ -142,7 +143,7 @@ class Pipeline:
         self._missing = missing or MissingKeys()
         self.note_use: Callable[[bytes], None] = lambda _key: None
         """Is told the key of each block that a calibrated step encodes or decodes."""
-        self._customs = customs or CustomSteps()
+        self._customs, self._tenant = customs or CustomSteps(), tenant
         self._custom: GuardedStep | None = None
         if is_custom(recipe.quantise):
             self._custom = self._customs.for_pipeline(recipe.quantise)
@@ -151,6 +152,10 @@ class Pipeline:
         self.recipe = recipe
         self._with_compression = recipe.pack()
         self._without_compression = replace(recipe, compress="").pack()
+
+    def defined(self, step: Step) -> Step:
+        """Give a step of the session's host its definition, if it is custom."""
+        return self._customs.defined(step, self._tenant)
 
     def only_encrypting(self) -> Pipeline:
         """Return the pipeline without its other steps."""
@@ -191,7 +196,7 @@ class Pipeline:
             body = body[: self._calibration.encode(steps.calibrated, block, past, body)]
             self.note_use(key)
         if self._custom:
-            body = _custom_body(self._custom, block, self.bound(len(block)) - steps.added_bytes)
+            body = self._custom_body(self._custom, block)
         body, packed, is_placed = self._shrink(body, place)
         if len(body) > room:
             raise OutputTooSmallError(
@@ -209,6 +214,14 @@ class Pipeline:
         if steps.checksum:
             end += run_steps(steps.checksum, out[:end], out[end:])
         return end
+
+    def _custom_body(self, step: GuardedStep, block: Bytes) -> Bytes:
+        most_bytes = self.bound(len(block)) - self._steps.added_bytes - CUSTOM_NAME_BYTES
+        output = step.run_for(self._tenant, block, b"", most_bytes, undo=False)
+        body = _intermediates.take(_QUANTISED, CUSTOM_NAME_BYTES + len(output))
+        body.data[:CUSTOM_NAME_BYTES] = step.name.encode().ljust(CUSTOM_NAME_BYTES, b"\0")
+        body[CUSTOM_NAME_BYTES:] = output
+        return body
 
     def _shrink(self, body: Bytes, place: Bytes) -> tuple[Bytes, bytes, bool]:
         """Quantise and compress. Return the body, its recipe, and whether it is in ``place``."""
@@ -272,7 +285,7 @@ class Pipeline:
         if not is_custom(name):
             raise damaged("the name of its step is invalid")
         step = self._customs.for_stored(name)
-        block = step.run(body[CUSTOM_NAME_BYTES:], b"", len(out), undo=True)
+        block = step.run_for(self._tenant, body[CUSTOM_NAME_BYTES:], b"", len(out), undo=True)
         if len(block) != len(out):
             error = StepError(f"the inverse of {name} has made {len(block)} of {len(out)} bytes")
             step.note_failure(error)
@@ -295,14 +308,6 @@ class Pipeline:
             self._missing.note_failure(data_key_id(key, frame), error.cause)
             raise
         return body
-
-
-def _custom_body(step: GuardedStep, block: Bytes, most_bytes: int) -> Bytes:
-    output = step.run(block, b"", most_bytes - CUSTOM_NAME_BYTES, undo=False)
-    body = _intermediates.take(_QUANTISED, CUSTOM_NAME_BYTES + len(output))
-    body.data[:CUSTOM_NAME_BYTES] = step.name.encode().ljust(CUSTOM_NAME_BYTES, b"\0")
-    body[CUSTOM_NAME_BYTES:] = output
-    return body
 
 
 def _without_checksum(steps: _ReadySteps, frame: Bytes) -> Bytes:
@@ -368,7 +373,8 @@ class Pipelines:
                 calibration = self._calibration(steps, namespace, layout)
             recipe = Recipe(**chosen, dtype=dtype, group=group)
             missing = self.needed_keys.missing
-            pipeline = Pipeline(recipe, cipher, self.tables, calibration, missing, self.customs)
+            customs = self.customs, names_of(tenant)[-1]
+            pipeline = Pipeline(recipe, cipher, self.tables, calibration, missing, *customs)
             pipeline.note_use = self.on_use.get(cold, pipeline.note_use)
             pipeline.bound(namespace.block_bytes)
             if ENCRYPT in chosen:

@@ -20,7 +20,6 @@ from dpu_agent.data._capsule_kernels import WHOLE
 from dpu_agent.data.cipher.frame_mark import MARK_BYTES, mark_of
 from dpu_agent.data.cipher.offloaded import DONE_PAIR, OffloadedCommand
 from dpu_agent.offload.calibrated import BlockPast
-from dpu_agent.offload.custom_steps import CustomSteps
 from dpu_agent.offload.frames import damaged, is_self_checking, plain_length
 from dpu_agent.offload.missing_keys import ForeignKeyError
 from dpu_agent.offload.pipelines import Pipeline
@@ -80,7 +79,6 @@ class Means:
     max_block_bytes: int
     counts: Counter[str]
     pools: AgentPools
-    customs: CustomSteps
 
 
 class Work:
@@ -124,15 +122,15 @@ class Work:
         result["status"], result["length"] = int(item.status), item.length
         result["checksum"] = item.checksum
 
-
-def _steps_in(packed: bytes, means: Means) -> list[Step]:
-    """Return a command's steps, or none unless the agent offers them all."""
-    try:
-        steps = unpack_steps(packed)
-    except ConfigError:
-        return []
-    are_offered = all((e.algorithm, e.undo) in means.accelerators.bytes_per_s for e in steps)
-    return [*map(means.customs.defined, steps)] if are_offered else []
+    def _steps_in(self, packed: bytes) -> list[Step]:
+        """Return the command's steps, or none unless the agent offers them all."""
+        try:
+            steps = unpack_steps(packed)
+        except ConfigError:
+            return []
+        offered = self.means.accelerators.bytes_per_s
+        are_offered = all((each.algorithm, each.undo) in offered for each in steps)
+        return [*map(self.pipeline.defined, steps)] if are_offered else []
 
 
 class JobWork(Work):
@@ -140,7 +138,7 @@ class JobWork(Work):
 
     def __init__(self, command: OffloadedCommand, pipeline: Pipeline, means: Means) -> None:
         super().__init__(command, pipeline, means)
-        self._steps = _steps_in(self._keys.tobytes(), means)
+        self._steps = self._steps_in(self._keys.tobytes())
         self.ways = [(step.algorithm, step.undo) for step in self._steps]
 
     @property
@@ -322,7 +320,7 @@ class ApplyWork(RetrieveWork):
 
     def __init__(self, command: OffloadedCommand, pipeline: Pipeline, means: Means) -> None:
         super().__init__(command, pipeline, means)
-        steps = _steps_in(command.step, means)
+        steps = self._steps_in(command.step)
         self._steps = steps if [step.kind for step in steps] == [CUSTOM] else []
 
     @property

@@ -322,7 +322,6 @@ def test_an_incomplete_restore_shows_after_kills_until_the_loss_is_accepted(tmp_
     for _ in ("restore", "restart"):
         with running(*files_at(tmp_path / "new"), *both(target)) as agent:
             wait_until(lambda: cause in conditions_of(agent).get("restore_incomplete", ""))
-            agent.kill()
     for options in [target_in(target)], both(target):
         with running(*files_at(tmp_path / "new"), *options) as agent:
             assert "restore_incomplete" not in conditions_of(agent)

@@ -13,7 +13,7 @@ import pytest
 import host_driver
 from host_driver import DriverConfig, KeyStatus, Namespace, Step
 from kvlane.errors import ConfigError, OverQuotaError, PermissionDeniedError
-from kvlane.limits import MAX_APPLIED_KEYS, MAX_STEP_ARGUMENT_BYTES
+from kvlane.limits import MAX_APPLIED_KEYS, MAX_HUNG_TENANTS, MAX_STEP_ARGUMENT_BYTES
 from tests.support.agent.metrics_page import scrape
 from tests.support.agent.secured_agent import HOST, POLICY, SecuredAgent
 from tests.support.agent_process import AgentProcess
@@ -141,6 +141,22 @@ def test_a_step_that_hangs_is_off_until_it_returns(tmp_path):
         release.touch()
         wait_until(lambda: "step_hung" not in dpu.stats().conditions)
         assert dpu.offload(moody.step(), [b"fine"]).ok.all()
+
+
+@pytest.mark.slow
+def test_a_hang_spares_other_tenants_until_several_have_one(tmp_path):
+    hanging = moody.step(os.fsencode(release := tmp_path / "release"))
+    with AgentProcess(SETTING) as agent, connect(agent, "b", pipeline="moody@1") as other:
+        keys, blocks = stored(other, [100])
+        for number in range(MAX_HUNG_TENANTS):
+            assert other.get(keys[0]) == blocks[0]
+            stored(other, [100])
+            with connect(agent, f"t{number}/x") as dpu, connect(agent, f"t{number}/y") as sibling:
+                assert dpu.offload(hanging, [b"hang"]).statuses == [FAILED]
+                assert sibling.offload(moody.step(), [b"fine"]).statuses == [FAILED]
+        assert other.retrieve(keys, [bytearray(100)]).statuses == [FAILED]
+        release.touch()
+        wait_until(lambda: other.retrieve(keys, [bytearray(100)]).ok.all())
 
 
 @pytest.mark.slow
