@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, fields
 from functools import partial
@@ -24,7 +24,8 @@ from kvlane.codecs.cache_layout import CacheLayout
 from kvlane.control import convert
 from kvlane.control.convert import offer_from_message
 from kvlane.control.status import error_of
-from kvlane.control.v1 import control_pb2, control_pb2_grpc
+from kvlane.control.v1 import bench_pb2, control_pb2, control_pb2_grpc
+from kvlane.control.v1.bench_pb2_grpc import BenchServiceStub
 from kvlane.control.v1.conversations_pb2_grpc import ConversationServiceStub
 from kvlane.control.v1.durability_pb2 import RunTaskRequest, RunTaskResponse
 from kvlane.control.v1.durability_pb2_grpc import DurabilityServiceStub
@@ -125,6 +126,7 @@ class ControlClient:
         self._cluster = ClusterServiceStub(self._channel)  # type: ignore[no-untyped-call]
         self._durability = DurabilityServiceStub(self._channel)  # type: ignore[no-untyped-call]
         self._traffic = TrafficServiceStub(self._channel)  # type: ignore[no-untyped-call]
+        self._bench = BenchServiceStub(self._channel)  # type: ignore[no-untyped-call]
         self._watches: list[SessionWatch] = []
         self._closed = False
 
@@ -289,7 +291,19 @@ class ControlClient:
         """Yield the agent's lookups for a time; ``close`` ends the recording."""
         return self._stream(self._traffic.Record, request)
 
-    def _stream(self, method: Any, request: object) -> Iterator[Any]:
+    def hold_bench(self, tenant: str) -> Generator[bench_pb2.HoldBenchResponse]:
+        """Open a benchmark, and yield its description; ``close`` ends it."""
+        return self._stream(self._bench.HoldBench, bench_pb2.HoldBenchRequest(tenant=tenant))
+
+    def step_bench(
+        self, move: bench_pb2.BenchMove, block_bytes: int
+    ) -> bench_pb2.StepBenchResponse:
+        """Move the open benchmark's blocks, and return the agent's room and work."""
+        request = bench_pb2.StepBenchRequest(move=move, block_bytes=block_bytes)
+        state: bench_pb2.StepBenchResponse = self._call(self._bench.StepBench, request)
+        return state
+
+    def _stream(self, method: Any, request: object) -> Generator[Any]:
         self._require_open()
         with calling():
             waits_inside(self, has_nic=False)

@@ -485,6 +485,10 @@ def _delete(serving: Serving, command: Command, reported: Address[bytes]) -> boo
 @kernel
 def _pass_keys_on(server: Server, connection: Connection, command: Command, now: int) -> None:
     """Give a command's keys to the hit curve, and a lookup's to a recording."""
+    if command.status == CommandStatus.OVER_QUOTA.value and command.opcode == Opcode.STORE.value:
+        sample_command(server.sample, connection.owner, command, now)
+    if command.status != CommandStatus.OK.value:
+        return
     mark = capsules.mark_of(command)
     if command.is_check:
         is_sampled = mark in (Mark.LACK.value, Mark.REST.value)
@@ -510,10 +514,8 @@ def _respond(server: Server, connection: Connection, command: Command, now: int)
         terms.settle_quota(command, now)
     if server.reports != 0 and not command.is_heartbeat:
         terms.note_report(server, connection, command)
-    if command.status == CommandStatus.OK.value:
+    if connection.is_counted:
         _pass_keys_on(server, connection, command, now)
-    elif command.status == CommandStatus.OVER_QUOTA.value and command.opcode == Opcode.STORE.value:
-        sample_command(server.sample, connection.owner, command, now)
     if wants.answers_want(connection, command):
         wants.end_want(server, connection, command)
     if CHECKS:

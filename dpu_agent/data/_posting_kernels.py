@@ -276,7 +276,8 @@ def _form_responses(server: state.Server, connection: state.Connection) -> int:
         request.imm = request.remote_addr = request.rkey = 0
         request.sum_addr = NULL
         note_posted(connection, 1, 0, command.row)
-        note_answer(server, index, command)
+        if connection.is_counted:
+            note_answer(server, index, command)
         connection.answered_head += 1
         count += 1
     return count

@@ -51,6 +51,8 @@ MAX_TENANTS = 64
 OTHER_TENANTS = MAX_TENANTS
 """The first of the rows that all tenants after the first ``MAX_TENANTS`` share."""
 TENANT_ROWS = 2 * MAX_TENANTS
+UNCOUNTED = TENANT_ROWS
+"""The row of a benchmark, which nobody reads. Its latencies and keys are not noted either."""
 
 
 class TenantWord(IntEnum):
@@ -95,7 +97,8 @@ class LaneCounts:
     def __init__(self, max_sessions: int, command_rows: int) -> None:
         """``command_rows`` bounds the number of responses in one turn of the loop."""
         self.latencies: Words = np.zeros((LATENCY_ROWS, LATENCY_WORDS), np.int64)
-        self.tenants: Words = np.zeros((TENANT_ROWS, TENANT_WORDS), np.int64)
+        self.rows: Words = np.zeros((UNCOUNTED + 1, TENANT_WORDS), np.int64)
+        self.tenants = self.rows[:TENANT_ROWS]
         self.latest: Words = np.full((max_sessions, LATENCY_ROWS), NEVER, np.int64)
         """Latency of the last command of each session."""
         self.answers: Words = np.zeros((command_rows, ANSWER_WORDS), np.int64)

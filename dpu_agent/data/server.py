@@ -25,7 +25,7 @@ from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.cipher.offloaded import Offloader
 from dpu_agent.data.command_states import CommandInput
 from dpu_agent.data.connection import Connection, completions_max
-from dpu_agent.data.counting import OTHER_TENANTS, LaneCounts
+from dpu_agent.data.counting import OTHER_TENANTS, UNCOUNTED, LaneCounts
 from dpu_agent.data.failures import explain
 from dpu_agent.data.fairness.lane_terms import LaneTerms, OnReport
 from dpu_agent.data.fairness.shares import Fairness
@@ -242,7 +242,7 @@ class CapsuleServer:
     ) -> QpEndpoint:
         """Serve a session over ``queues``, or else connect now; return the agent's endpoint.
 
-        ``tenant`` is the session's row in ``counts.tenants``; ``owner`` owns the blocks it stores.
+        ``tenant`` is the session's row in ``counts.rows``; ``owner`` owns the blocks it stores.
         ``frame_bound`` is that of its pipeline, if it has one.
         """
         index = self._free_index()
@@ -251,7 +251,7 @@ class CapsuleServer:
         record = self._connections[index]
         record.index, record.owner, record.has_pipeline = index, owner, bool(frame_bound)
         record.frame_bytes, record.frame_bytes_per_mib = frame_bound or (0, 0)
-        record.tenant = self.counts.tenants[tenant].ctypes.data
+        record.tenant, record.is_counted = self.counts.rows[tenant].ctypes.data, tenant != UNCOUNTED
         self.counts.begin_session(index)
         queues = queues or self.connect(remote, queue_depth, protects=terms.protects)
         connection = Connection(queues, record, session_id, queue_depth)

@@ -78,6 +78,11 @@ class DataWorker:
                 ) from error
             self._thread = thread
 
+    @property
+    def thread_id(self) -> int | None:
+        """Linux's id of the thread, once that has started."""
+        return self._thread.native_id if self._thread else None
+
     def rest(self, is_resting: bool) -> None:
         """Take long turns from the next one on, for a server without sessions; or end that."""
         self._turn_ns = _RESTING_TURN_NS if is_resting else _TURN_NS

@@ -14,6 +14,7 @@ FEATURES: list[type[Feature]] = [
         "dpu_agent.conversations.feature:Conversations",
         "dpu_agent.upkeep.scrub.feature:Scrubbing",
         "dpu_agent.upkeep.traffic.feature:Traffic",
+        "dpu_agent.upkeep.bench.feature:Bench",
         "dpu_agent.upkeep.clearing.feature:Clearing",
         "dpu_agent.nvmeof.values.feature:NvmeValues",
         "dpu_agent.upkeep.isolation.feature:Isolation",

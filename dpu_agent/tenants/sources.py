@@ -140,6 +140,11 @@ class Sources:
         source, share = divmod(owner, 1 << SHARE_BITS)
         return self._sources[source].name.id or self._share_ids[share]
 
+    def numbers_of(self, namespace: str) -> list[int]:
+        """Return the sources whose blocks surely belong to a namespace."""
+        own = OwnerName.of_namespace(namespace).id
+        return [number for number, each in enumerate(self._sources) if each.name.id == own]
+
     def id_in_files(self, owner: int) -> int:
         """Return ``id_of`` once its name is durable, and else a tenant's id. This may block."""
         if self.names.keep(best := self.id_of(owner)):

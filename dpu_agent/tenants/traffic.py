@@ -20,6 +20,7 @@ from dpu_agent.data.counting import (
     NOWHERE,
     OTHER_TENANTS,
     TENANT_ROWS,
+    UNCOUNTED,
     TenantWord,
     Words,
 )
@@ -41,6 +42,11 @@ class TenantRows:
         self._corrections: dict[str, float] = {}
         """By name: the tokens that hosts have reported, less those that short blocks lack."""
         self._saved: dict[str, int] = {}
+        self._left_out: str | None = None
+
+    def leave_out(self, name: str | None) -> None:
+        """Count the later sessions of one namespace for nobody, or with None all again."""
+        self._left_out = name
 
     def row_of(self, name: str) -> int:
         """Return a tenant's row, which is assigned at the first call and never changes."""
@@ -55,6 +61,8 @@ class TenantRows:
 
     def row_for(self, namespace: Namespace) -> int:
         """Return a session's row, and note the tokens of its blocks if they are known."""
+        if namespace.name == self._left_out:
+            return UNCOUNTED
         row = self.row_of(namespace.name)
         if not (tokens := _saved_tokens(namespace)):
             self.report_tokens(namespace, 0)

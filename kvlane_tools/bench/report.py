@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import json
-import platform
-import re
 import statistics
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from enum import Enum, StrEnum
-from pathlib import Path
 from typing import Protocol
 
 import click
@@ -17,6 +14,7 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
+from kvlane.base.system.machine import processor_model
 from kvlane.base.system.processors import usable_processors
 from kvlane.kernels.jit.origin import host_name
 from kvlane_tools.report.terminal import cell, fits, terminal_columns, terminal_text
@@ -230,8 +228,7 @@ class Printable(Protocol):
 
 def processor() -> str:
     """Name this machine's processor. LLVM's name tells generations apart where a VM's does not."""
-    model = re.search(r"^model name\s*: (.+)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
-    return f"{usable_processors()} x {model[1] if model else platform.machine()} ({host_name()})"
+    return f"{usable_processors()} x {processor_model()} ({host_name()})"
 
 
 def show(results: Printable, form: Form) -> None:

@@ -2,18 +2,32 @@
 
 from __future__ import annotations
 
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 
 import click
+from click.core import ParameterSource
+from rich.console import Console
+from rich.progress import Progress
 
 from dpu_agent.base.report.page import check_can_write, write_page
-from kvlane.base.settings.config import load_file
+from kvlane.base.settings.config import load_file, parse_bytes
+from kvlane.base.text.byte_sizes import format_bytes
+from kvlane.base.text.plain_text import plain_text
+from kvlane.errors import ConfigError
+from kvlane.limits import MAX_BENCH_BLOCK_BYTES, MAX_BENCH_SIZES, MIN_BENCH_BLOCK_BYTES
+from kvlane.transport.verbs.transports import TRANSPORTS
 from kvlane_tools.bench.ceiling import study as ceilings
 from kvlane_tools.bench.gains import study
 from kvlane_tools.bench.gains.claims import GainsInputs
 from kvlane_tools.bench.paced.study import PARTS
 from kvlane_tools.bench.report import Form, show
 from kvlane_tools.command_line import options
+from kvlane_tools.command_line.access import NamedAgent, names_agent
+from kvlane_tools.command_line.confirmation import confirm, yes_option
 
 ALL = "all"
 rounds_option = click.option(
@@ -43,12 +57,82 @@ class _Benchmarks(click.Group):
         return self.commands.get(cmd_name)
 
 
-@click.group(cls=_Benchmarks)
-def bench() -> None:
-    """Measure kvlane on your own system.
+def _sizes(_context: click.Context, _option: click.Parameter, texts: Sequence[str]) -> list[int]:
+    sizes = [*map(parse_bytes, texts)]
+    fits = (MIN_BENCH_BLOCK_BYTES <= e <= MAX_BENCH_BLOCK_BYTES and not e % 256 for e in sizes)
+    if len(sizes) > MAX_BENCH_SIZES or not all(fits):
+        least, most = map(format_bytes, (MIN_BENCH_BLOCK_BYTES, MAX_BENCH_BLOCK_BYTES))
+        raise click.BadParameter(
+            f"pass up to {MAX_BENCH_SIZES} multiples of 256 bytes, from {least} to {most}"
+        )
+    return sizes
 
-    The project's other studies run in a clone, with make bench.
+
+@click.group(cls=_Benchmarks, invoke_without_command=True, no_args_is_help=True)
+@partial(names_agent, has_argument=False)
+@click.option("--tenant", default="", help="Take this tenant's pipeline and quotas.")
+@click.option(
+    "--transport",
+    type=click.Choice(TRANSPORTS),
+    help="The way of the blocks.  [default: the agent's first that works]",
+)
+@click.option(
+    "--block-bytes",
+    "sizes",
+    multiple=True,
+    default=("16KiB", "256KiB", "2MiB", "16MiB"),
+    metavar="BYTES",
+    callback=_sizes,
+    help="A size of blocks; it can be repeated.",
+)
+@click.option(
+    "--output", type=options.FILE, help="The new report.  [default: kvlane-bench-TIME.json]"
+)
+@yes_option
+def bench(
+    agent: NamedAgent,
+    tenant: str,
+    transport: str | None,
+    sizes: list[int],
+    output: Path | None,
+    yes: bool,
+) -> None:
+    """Measure a running agent from this host, in about a minute, or run a COMMAND.
+
+    The blocks take free room, count for no tenant, and are removed at the end. The project's other
+    studies run in a clone, with make bench.
     """
+    context = click.get_current_context()
+    if context.invoked_subcommand is not None:
+        if ParameterSource.COMMANDLINE in map(context.get_parameter_source, context.params):
+            raise click.UsageError("these options measure a running agent; leave the COMMAND out")
+        return
+    from kvlane_tools.bench.target.trial import Trial  # it imports the driver
+
+    target, tls_directory = agent.access()
+    if (output := output or Path(time.strftime("kvlane-bench-%Y%m%d-%H%M%S.json"))).exists():
+        raise ConfigError(f"{output} exists; name a new file with --output")
+    check_can_write(output)
+    driver = {"tls_directory": tls_directory, "transports": transport or ""}
+    with ExitStack() as undo:
+        trial = Trial(target, tenant, driver, sizes, undo)
+        if (question := trial.question()) and not yes:
+            confirm(question)
+        trial.run(undo.enter_context(_progress()))
+    click.echo(trial.report.as_text())
+    write_page(output, trial.report.as_json() + "\n")
+    click.echo(plain_text(f"wrote {output}"))
+
+
+@contextmanager
+def _progress() -> Iterator[Callable[[str, float], None]]:
+    """Show a bar in a terminal, and else a line for each part."""
+    if not (console := Console(stderr=True)).is_terminal:
+        yield lambda part, _share: say(f"measuring {part}")
+        return
+    with Progress(console=console, transient=True) as bar:
+        row = bar.add_task("", total=1)
+        yield lambda part, share: bar.update(row, description=part, completed=share)
 
 
 @bench.command()

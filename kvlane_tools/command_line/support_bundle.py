@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import urllib.request
 from collections.abc import Callable
 from functools import cache, partial
@@ -11,13 +12,14 @@ from pathlib import Path
 import click
 
 from kvlane.base.settings.config import render
+from kvlane.base.system.machine import machine_facts
 from kvlane.base.text.plain_text import plain_text
 from kvlane.errors import ConfigError
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import NamedAgent, local_address, names_agent
 from kvlane_tools.command_line.doctor import findings_json, machine_of
 from kvlane_tools.command_line.status import fetch_report
-from kvlane_tools.diagnosis.bundle import cards, end_of_log, versions, write_bundle
+from kvlane_tools.diagnosis.bundle import end_of_log, versions, write_bundle
 from kvlane_tools.diagnosis.checkup import examine
 from kvlane_tools.diagnosis.findings import tool_output
 
@@ -37,7 +39,7 @@ def support_bundle(agent: NamedAgent, log: Path | None, output: Path) -> None:
     machine = cache(partial(machine_of, agent.file))
     sources: dict[str, Callable[[], str]] = {
         "versions.json": versions,
-        "cards.json": cards,
+        "machine.json": lambda: json.dumps(machine_facts(), indent=1),
         "status.json": partial(_status, agent),
         "doctor.json": lambda: findings_json(examine(machine())),
         "agent.log": partial(end_of_log, log) if log else _journal,

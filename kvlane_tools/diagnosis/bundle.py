@@ -7,28 +7,23 @@ No key file, certificate, policy, block or environment variable goes in. Every t
 from __future__ import annotations
 
 import json
-import mmap
 import os
 import platform
 import re
 import zipfile
 from collections import deque
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from functools import partial
 from importlib import metadata
 from itertools import islice
 from pathlib import Path
 
-from kvlane.base.system.processors import text_of
 from kvlane.base.text.byte_sizes import format_bytes
 from kvlane.base.text.saved_files import UnreadableFileError, open_binary
 from kvlane.errors import ConfigError, KvlaneError
 from kvlane.kernels.jit.origin import host_name, origin
 from kvlane.limits import LOG_TAIL_BYTES, MAX_PIPED_LOG_BYTES
 
-_IBVERBS = "libibverbs.so.1.*.*"
-"""Its name ends with the ABI's version and then rdma-core's."""
 _NAMED = r"(?:(?:password|passwd|secret)\w{0,32}|token|salt|api[-_]?key|authorization)"
 _SECRETS = (
     r"(?s)()-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END [A-Z ]+-----|\Z)",
@@ -55,36 +50,6 @@ def versions() -> str:
     packages = sorted({f"{each.name} {each.version}" for each in metadata.distributions()})
     facts = {"system": platform.platform(), "processor": host_name(), **origin()}
     return json.dumps({**facts, "packages": packages}, indent=1)
-
-
-def cards(root: Path = Path("/")) -> str:
-    """Describe the RDMA cards, the release of rdma-core and the page size."""
-    libraries = [*root.glob(f"usr/lib*/{_IBVERBS}"), *root.glob(f"usr/lib/*/{_IBVERBS}")]
-    described = {
-        card.name: {
-            "part_number": _part_number(card / "device"),
-            "board_id": text_of(card / "board_id"),
-            "firmware": text_of(card / "fw_ver"),
-            "link_speeds": {port.name: text_of(port / "rate") for port in card.glob("ports/*")},
-        }
-        for card in sorted(root.glob("sys/class/infiniband/*"))
-    }
-    releases = sorted({each.name.split(".", 4)[-1] for each in libraries})
-    facts = {"page_bytes": mmap.PAGESIZE, "rdma_core": releases, "cards": described}
-    return json.dumps(facts, indent=1)
-
-
-def _part_number(device: Path) -> str:
-    """Read PCI's vital product data, which a scalable function's parent has. Only root may."""
-    for folder in (device := device.resolve()), device.parent:
-        with suppress(OSError):
-            data = (folder / "vpd").read_bytes()
-            at = 6 + int.from_bytes(data[1:3], "little")  # behind the name and the fields' header
-            while len(field := data[at : at + 3]) == 3:
-                at += 3 + field[2]
-                if field[:2] == b"PN":
-                    return data[at - field[2] : at].decode(errors="replace").strip()
-    return ""
 
 
 def end_of_log(path: Path) -> str:

@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from contextlib import closing, contextmanager
 from dataclasses import asdict, dataclass
-from pathlib import Path
 from statistics import median
 from typing import Any
 
@@ -27,6 +26,7 @@ from host_driver.integrations.vllm.protocol.plan import BlockRun, StepPlan
 from host_driver.integrations.vllm.protocol.settings import ConnectorSettings
 from host_driver.integrations.vllm.worker.row_tests import RowTests
 from host_driver.integrations.vllm.worker.side import WorkerSide
+from kvlane.base.system.processors import thread_times_ns
 from kvlane.errors import TransferError
 from kvlane.namespace import Namespace
 from kvlane.transport.shared_pages import new_shared_pages
@@ -114,13 +114,7 @@ class Rank:
             raise TransferError(f"{failures} is {failed}; run this on an idle machine")
 
 
-def thread_times_ns(pid: int) -> dict[Path, int]:
-    """Return the processor time of each thread of a process."""
-    tasks = Path(f"/proc/{pid}/task").iterdir()
-    return {task: int((task / "schedstat").read_text().split()[0]) for task in tasks}
-
-
-def busiest_ns(pid: int, before: Mapping[Path, int]) -> int:
+def busiest_ns(pid: int, before: Mapping[int, int]) -> int:
     """Return the time of the busiest thread since a result of ``thread_times_ns``."""
     return max(ns - before.get(task, 0) for task, ns in thread_times_ns(pid).items())
 

@@ -51,6 +51,7 @@ NEEDS = {
         ServerReflection/ServerReflectionInfo""",
     ADMINISTRATION: """AgentService/Drain AgentService/CancelDrain ClusterService/Join
         ClusterService/HandOver ClusterService/Forget ClusterService/Admit
+        BenchService/HoldBench BenchService/StepBench
         DurabilityService/RunTask TrafficService/Record InventoryService/GetInventory
         LifeCycleService/Init DeviceService/GetDevices DeviceService/SetNumVfs Health/List""",
 }

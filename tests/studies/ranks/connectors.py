@@ -17,7 +17,8 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 
-from kvlane_tools.bench.ceiling.rank import THREADS, busiest_ns, launched_agent, thread_times_ns
+from kvlane.base.system.processors import thread_times_ns
+from kvlane_tools.bench.ceiling.rank import THREADS, busiest_ns, launched_agent
 from kvlane_tools.bench.paced.sides import engine_environment
 from kvlane_tools.bench.peers.child import Child
 from kvlane_tools.bench.peers.interface import PeerFailedError, PeerUnavailableError

@@ -20,8 +20,8 @@ import numpy as np
 
 import host_driver
 from host_driver.emulated import LaunchedAgent
+from kvlane.base.system.processors import thread_times_ns
 from kvlane.errors import ConfigError
-from kvlane_tools.bench.ceiling.rank import thread_times_ns
 from kvlane_tools.bench.report import Goal, Report, summarise
 from kvlane_tools.bench.rounds import Progress, alternate, rate_gbps
 from kvlane_tools.bench.workload import MIB

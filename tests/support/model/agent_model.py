@@ -32,8 +32,8 @@ import shutil
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
-from dataclasses import dataclass, field
+from contextlib import closing, suppress
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -45,7 +45,10 @@ from dpu_agent.backup.repository import Repository
 from dpu_agent.backup.targets import FolderTarget
 from host_driver import DriverConfig, KeyStatus, Namespace, SyncDpu
 from host_driver.cluster import ClusterClient
+from host_driver.control import ControlClient
 from kvlane.capsule import HEARTBEAT_KEY
+from kvlane.control.v1.bench_pb2 import BENCH_MOVE_TO_SSD
+from kvlane.errors import StorageError
 from kvlane_tools.cluster.local import LocalAgent
 from tests.support.agent.customers import NAMESPACE
 from tests.support.backup.backups import run
@@ -226,6 +229,7 @@ class Story(
                             self._step("load_deeply")
                         elif index % 4 == 3:
                             self._step("clear")
+                            self._step("leave_a_benchmark")
                         with self._engine_away_for(upheaval):
                             self._step(upheaval)
                 self._calls(CALLS_BETWEEN)
@@ -293,6 +297,19 @@ class Story(
             member.dpu(host)
         with ThreadPoolExecutor(len(HOSTS)) as threads:
             list(threads.map(lambda host: self._read(member, host, numbers), HOSTS))
+
+    def leave_a_benchmark(self) -> None:
+        """The agent removes a benchmark's blocks from all tiers, and no others."""
+        member, keys = self._running()[0], [bytes([number]) * 32 for number in range(1, 5)]
+        with closing(ControlClient(member.agent.control, 60_000)) as control:
+            with closing(control.hold_bench("")) as held:
+                host = replace(HOSTS[0], namespace=next(held).namespace, pipeline="")
+                with member.connect(host, member.agent.control, TRANSPORTS[0]) as dpu:
+                    dpu.store(keys, keys)
+                with suppress(StorageError):  # the files may be full
+                    control.step_bench(BENCH_MOVE_TO_SSD, SLOT_BYTES)
+            wait_until(lambda: not member.dpu(HOSTS[0]).exist(keys).any())
+        self._check_blocks()
 
     def delete(self) -> None:
         member, host, numbers = self._choose(most=2)

@@ -96,6 +96,12 @@ def text_of(path: Path) -> str:
         return ""
 
 
+def thread_times_ns(pid: int) -> dict[int, int]:
+    """Return the processor time of each thread of a process, by its id."""
+    texts = {int(e.name): text_of(e / "schedstat") for e in Path(f"/proc/{pid}/task").iterdir()}
+    return {thread: int(text.split()[0]) for thread, text in texts.items() if text}
+
+
 def keep_apart(index: int, threads: int) -> None:
     """Give the calling thread its share of the processors, as number ``index`` of ``threads``.
 

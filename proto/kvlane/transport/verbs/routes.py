@@ -9,7 +9,8 @@ import socket
 import struct
 from contextlib import suppress
 from enum import IntEnum
-from ipaddress import IPv4Address, IPv6Address
+from ipaddress import IPv4Address, IPv6Address, ip_address
+from pathlib import Path
 from typing import NamedTuple
 
 from kvlane.transport.verbs.endpoint import PortAddress
@@ -66,6 +67,17 @@ def reach(own: PortAddress, peer: PortAddress) -> Reach:
     with suppress(OSError), socket.socket(socket.AF_NETLINK, socket.SOCK_RAW) as linux:
         return _by_routes(linux, source, target)
     return Reach.UNKNOWN
+
+
+def link_mbit_per_s(peer: str) -> int | None:
+    """Return the speed of the interface towards a host: 0 if unknown, None for a local one."""
+    with suppress(OSError, ValueError), socket.socket(socket.AF_NETLINK, socket.SOCK_RAW) as linux:
+        route = _entry(linux, ip_address(socket.getaddrinfo(peer or "localhost", 0)[0][4][0]))
+        if route.is_local:
+            return None
+        folder = Path("/sys/class/net", socket.if_indextoname(route.interface))
+        return max(int((folder / "speed").read_text()), 0)
+    return 0
 
 
 def _ip_address(gid: bytes) -> IPv4Address | IPv6Address:

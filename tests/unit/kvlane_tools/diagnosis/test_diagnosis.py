@@ -11,6 +11,7 @@ import zipfile
 from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 from click.testing import CliRunner
@@ -19,11 +20,12 @@ from dpu_agent.base.memory_left import memory_left_bytes
 from dpu_agent.config import AgentConfig, DeviceConfig
 from dpu_agent.control.opi.inventory import read_inventory
 from kvlane.base.settings.config import load_mapping
+from kvlane.base.system.machine import machine_facts
 from kvlane.kernels.native import symbols
 from kvlane_tools.command_line.agent_report import AgentReport
 from kvlane_tools.command_line.main import main
 from kvlane_tools.command_line.top import view
-from kvlane_tools.diagnosis.bundle import cards, end_of_log, without_secrets
+from kvlane_tools.diagnosis.bundle import end_of_log, without_secrets
 from kvlane_tools.diagnosis.checkup import examine
 from kvlane_tools.diagnosis.findings import ExaminedMachine, Finding
 from kvlane_tools.report.terminal import terminal_text
@@ -247,7 +249,9 @@ def test_a_bundle_names_the_card_but_not_its_serial_number(tmp_path: Path, funct
     (card / "fw_ver").write_text("32.43.1014\n")
     (card / "ports/1/rate").write_text("400 Gb/sec (4X NDR)\n")
     (tmp_path / "usr/lib/aarch64-linux-gnu/libibverbs.so.1.14.56.1").touch()
-    assert json.loads(cards(tmp_path)) == {
+    assert machine_facts(tmp_path) == {
+        "processor": ANY,
+        "linux": os.uname().release,
         "page_bytes": os.sysconf("SC_PAGE_SIZE"),
         "rdma_core": ["56.1"],
         "cards": {
