@@ -7,7 +7,7 @@ The properties take no lock and may lag. If the policy fails, blocks are evicted
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, fields
 from typing import Any, NamedTuple, cast
@@ -120,6 +120,7 @@ class BlockStore:
         """The held keys, if this is an agent's lowest tier."""
         self._untold_fault = [True]
         self._tallies: Tallies | None = None
+        self._fleeting: Sequence[int] = ()
         self._gate = np.zeros(GATE_WORDS, np.int64)
         by_key = new_index(capacity_blocks, seed)
         self.table = new_slot_table(capacity_blocks)
@@ -202,6 +203,16 @@ class BlockStore:
             return np.zeros(len(slots), np.bool_)
         found: NDArray[np.bool_] = self._tallies.by_source[self.arrays.sources[slots]] != 0
         return found | self._tallies.are_limited(self.arrays.by_key.keys[slots].view(np.uint8))
+
+    def note_fleeting(self, sources: Sequence[int]) -> None:
+        """Name the sources whose blocks are about to be deleted."""
+        self._fleeting = sources
+
+    def are_fleeting(self, slots: SlotArray) -> NDArray[np.bool_]:
+        """Return which slots have one of these sources."""
+        if not self._fleeting:
+            return np.zeros(len(slots), np.bool_)
+        return np.isin(self.arrays.sources[slots], self._fleeting)
 
     # Lookups that move nothing
 

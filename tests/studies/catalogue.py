@@ -17,6 +17,7 @@ from tests.studies.data_path import (
     latency,
     lookup,
     moves,
+    target,
     trace,
 )
 from tests.studies.features import cluster, conversations, lmcache_l2, nvmeof, security
@@ -76,5 +77,6 @@ STUDIES: Mapping[str, Callable[[int, Progress], Printable]] = {
     custom.NAME: custom.run,
     ranks.NAME: ranks.run,
     scale.NAME: scale.run,
+    target.NAME: target.run,
 }
 """Measurements of their own kind, which ``all`` leaves out."""

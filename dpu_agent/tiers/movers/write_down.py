@@ -81,6 +81,7 @@ class WriteDown:
         is_there = states(rows) == SlotState.PUBLISHED
         # A quota counts each copy, so a needless one would take room from its tenant.
         is_wanted = is_there & ~self._lower.has(keys) & ~self._upper.are_tallied(slots)
+        is_wanted &= ~self._upper.are_fleeting(slots)
         rooms = self._lower.store.shape.rooms_of(rows["length"]) * is_wanted
         most = min(_BATCH, max(1, fitting_count(rooms[is_wanted], reserve_bytes(self._upper))))
         count = fitting_count(is_wanted.astype(np.int64), most)

@@ -82,7 +82,13 @@ class Bench(Feature, bench_pb2_grpc.BenchServiceServicer):
                 with suppress(StorageError):  # the blocks are cache, and the tiers' fault shows
                     await self._move(messages.BENCH_MOVE_AWAY)
                 self.parts.agent.reports.rows.leave_out(None)
+                self._note_fleeting([])
                 self._namespace = ""
+
+    def _note_fleeting(self, sources: list[int]) -> None:
+        """An idle SSD would take copies of the blocks, and wear for nothing."""
+        for store in self.parts.blocks.stores:
+            store.note_fleeting(sources)
 
     async def StepBench(
         self, request: messages.StepBenchRequest, context: Context
@@ -90,6 +96,7 @@ class Bench(Feature, bench_pb2_grpc.BenchServiceServicer):
         async with errors_as_status(context), self._turn:
             if not self._namespace:
                 raise ConfigError("no benchmark is open; run it again")
+            self._note_fleeting(self.parts.sources.numbers_of(self._namespace))
             if request.move:
                 await self._move(request.move)
         blocks, lanes = self.parts.blocks, self.parts.agent.lanes.each
@@ -106,10 +113,11 @@ class Bench(Feature, bench_pb2_grpc.BenchServiceServicer):
     async def _move(self, move: int) -> None:
         blocks = self.parts.blocks
         for keys in await asyncio.to_thread(list, self._own_keys()):
-            if move == messages.BENCH_MOVE_TO_SSD:
+            if move == messages.BENCH_MOVE_TO_SSD and blocks.has_files:
                 await blocks.keep(keys[~blocks.is_in_files(keys)])
-                blocks.demote(keys)
-            else:
+                for store in blocks.stores[:-1]:  # an eviction would count as the users' loss
+                    store.delete(keys)
+            elif move == messages.BENCH_MOVE_AWAY:
                 await asyncio.to_thread(blocks.discard, key_names(keys))
 
     def _own_keys(self) -> Iterator[KeyArray]:

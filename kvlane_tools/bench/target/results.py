@@ -97,7 +97,7 @@ class TargetReport:
         """Format for a terminal. The last two columns are those of a row's highest rate."""
         most = max((rate.processes for row in self.rows for rate in row.rates), default=2)
         table = Table(box=None, pad_edge=False)
-        heads = "block", "work", "median\nus", "p99\nus", "1 process\nGB/s", f"{most}\nGB/s"
+        heads = ["block", "work", "median\nus", "p99\nus", "GB/s of 1\nprocess", f"GB/s\nof {most}"]
         for head in (*heads, *["of\nlink"] * bool(self.link_gb_per_s), "limit"):
             table.add_column(head, justify="left" if head in ("work", "limit") else "right")
         for row in self.rows:

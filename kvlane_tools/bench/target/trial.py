@@ -74,12 +74,13 @@ class Trial:
         self._threads = ThreadPoolExecutor(_MOST_PROCESSES)
         quotas = [e.gb_per_s for e in stats.tenants if e.name in names_of(held.namespace)]
         self._quota_gb_per_s = min(filter(None, quotas), default=0)
-        self._has_wire = dpu.transport != SHM and held.HasField("link_mbit_per_s")
+        their_link = held.link_mbit_per_s if held.HasField("link_mbit_per_s") else None
+        self._has_wire = dpu.transport != SHM and their_link is not None
         self._may_evict, self._call_bytes = False, _CALL_BYTES
         host = machine_facts() | {"kvlane": installed_release(), "processors": usable_processors()}
         host["link_mbit_per_s"] = link_mbit_per_s(parse_endpoint(target)[0])
         theirs = json.loads(held.machine) | {"kvlane": stats.kvlane_version}
-        theirs |= {"processors": held.processors, "link_mbit_per_s": held.link_mbit_per_s}
+        theirs |= {"processors": held.processors, "link_mbit_per_s": their_link}
         link = min(filter(None, (_gb_per_s(e, dpu.transport) for e in (host, theirs))), default=0)
         self.report = TargetReport(host, theirs, dpu.transport, dpu.pipeline, link)
 
@@ -110,7 +111,7 @@ class Trial:
                 continue
             rows = self._latencies(size, blocks, on_ssd=on_ssd)
             for processes in (1, many)[: 1 + (blocks >= many)]:
-                for row, rate in zip(rows, self._rates(size, processes, on_ssd), strict=True):
+                for row, rate in zip(rows, self.rates(size, processes, on_ssd), strict=True):
                     row.rates.append(rate)
             self.report.rows += rows
 
@@ -122,8 +123,8 @@ class Trial:
         self._call_bytes = min(int(size / single_s * _CALL_S), _CALL_BYTES)
         best, processes = 0.0, 1
         while 2 * processes <= min(_MOST_PROCESSES, usable_processors(), blocks):
-            best = best or self._rates(size, processes, on_ssd=False)[-1].gb_per_s
-            if (rate := self._rates(size, 2 * processes, False)[-1].gb_per_s) < _LEAST_GAIN * best:
+            best = best or self.rates(size, processes, on_ssd=False)[-1].gb_per_s
+            if (rate := self.rates(size, 2 * processes, False)[-1].gb_per_s) < _LEAST_GAIN * best:
                 break
             best, processes = rate, 2 * processes
         return max(processes, 2)
@@ -152,7 +153,7 @@ class Trial:
             for work, times_s in ({Work.FROM_SSD: retrieves_s} if on_ssd else times).items()
         ]
 
-    def _rates(self, size: int, processes: int, on_ssd: bool) -> list[Rate]:
+    def rates(self, size: int, processes: int, on_ssd: bool) -> list[Rate]:
         """Return the median round of each work. A first round warms up."""
         children, rounds = self._started(processes), list[list[Rate]]()
         share = self._room_blocks(size, on_ssd=on_ssd) // processes

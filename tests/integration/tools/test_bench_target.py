@@ -89,6 +89,7 @@ def test_a_run_has_all_rows_and_leaves_blocks_and_figures_alone(tmp_path, transp
         assert (after.store.blocks, after.store.bytes) == (before.store.blocks, before.store.bytes)
         assert after.device_counters["nvme_blocks"] <= 256  # an idle SSD takes copies
         assert not after.conditions
+        assert not after.store.evicted
         assert found(agent, 256).all()
     rows = [(row["block_bytes"] >> 10, row["work"]) for row in report["rows"]]
     assert rows == [(kib, work) for kib in (16, 256) for work in Work]
