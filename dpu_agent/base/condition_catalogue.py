@@ -249,7 +249,7 @@ CONDITIONS: Mapping[str, Condition] = {
     ),
     "step_hung": Condition(
         begins="a call of a custom step has exceeded its `timeout_ms`, and until it returns",
-        meanwhile="the step is off: all that needs it gets STEP_FAILED",
+        meanwhile="the step gives that tenant STEP_FAILED; with four such tenants, everybody",
         remedy="mend the step or raise its `timeout_ms`, and restart the agent",
     ),
     "step_missing": Condition(

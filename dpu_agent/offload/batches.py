@@ -11,6 +11,7 @@ import numpy as np
 
 from dpu_agent.data.cipher.cipher_state import WORKSPACE_BYTES
 from dpu_agent.data.cipher.offloaded import BATCH_BUFFERS
+from dpu_agent.offload.apply_work import RUN_BYTES
 from dpu_agent.offload.step_threads import watched
 from dpu_agent.offload.work import Bytes, Work, WorkItem
 from kvlane.capsule import KeyStatus
@@ -30,7 +31,7 @@ class OffloadBatch:
     """The server calls ``compute`` in a thread, and all other methods in the lane."""
 
     def __init__(self, work: Work) -> None:
-        self.work, self.nbytes = work, 0
+        self.work, self.nbytes, self._stored_bytes = work, 0, 0
         self._items: list[tuple[WorkItem, int, int]] = []
         """Each item with the workspace offsets of its input and its output."""
 
@@ -44,11 +45,12 @@ class OffloadBatch:
         out_at = self.nbytes + item.source.length + -item.source.length % LINE_BYTES
         self._items.append((item, self.nbytes, out_at))
         self.nbytes = out_at + item.room + -item.room % LINE_BYTES
+        self._stored_bytes += item.stored_bytes
 
     def has_room(self, item: WorkItem) -> bool:
         """Return whether one more item fits."""
         fits = self.nbytes + item.source.length + item.room <= BATCH_BYTES
-        return fits and len(self._items) < BATCH_BUFFERS
+        return fits and len(self._items) < BATCH_BUFFERS and self._stored_bytes < RUN_BYTES
 
     def reads(self) -> list[Move]:
         """Return each item's source."""

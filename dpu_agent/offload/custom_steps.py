@@ -11,13 +11,17 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pkgutil import resolve_name
 
+import numpy as np
+
+from dpu_agent.offload.slots import Place
 from dpu_agent.offload.step_threads import StepCall, call_step
 from kvlane.codecs.buffers import Bytes
-from kvlane.codecs.custom import CustomStep
+from kvlane.codecs.custom import CustomStep, sweeping
 from kvlane.codecs.steps import QUANTISE, Step, is_custom, parse_pipeline
 from kvlane.errors import ConfigError, KvlaneError, MissingStepError, StepError
 from kvlane.limits import MAX_CUSTOM_STEPS, MAX_HUNG_TENANTS
@@ -47,7 +51,7 @@ class GuardedStep:
         """See ``CustomStep.run``."""
         begun_ns, outcome = time.monotonic_ns(), "failed"
         try:
-            if self._hung and (tenant in (off := self._off_for()) or len(off) >= MAX_HUNG_TENANTS):
+            if self._is_off_for(tenant):
                 raise StepError(self._hang())
             run = partial(self._run, source, arguments, target_bytes, undo)
             call = StepCall(self._step.timeout_ms, partial(self._turn_off, tenant))
@@ -57,6 +61,28 @@ class GuardedStep:
             with self._lock:
                 self.calls[outcome] += 1
                 self.spent_ns += time.monotonic_ns() - begun_ns
+
+    def sweep_for(
+        self, tenant: str, memory: Bytes, places: list[Place], arguments: bytes, most_bytes: int
+    ) -> list[Bytes | None]:
+        """Return the outputs that a compiled loop makes. ``run_for`` must take each None, and so
+        tells of a failure."""
+        rows = np.array([(*place, self.bound(place[1])) for place in places], np.int64)
+        sweep, bounds = sweeping(self._step.function), rows[:, 2]
+        if sweep is None or bounds.max() > most_bytes or self._is_off_for(tenant):
+            return [None] * len(places)
+        targets, lengths = np.zeros((len(rows), most_bytes), np.uint8), np.full(len(rows), -1)
+        call = StepCall(self._step.timeout_ms, partial(self._turn_off, tenant))
+        call.progress, begun_ns = lambda: np.count_nonzero(lengths >= 0), time.monotonic_ns()
+        given = memory, rows, np.frombuffer(arguments, np.uint8), targets, lengths
+        with suppress(Exception):
+            call_step(partial(sweep, *given), call)
+        are_made = ((lengths >= 0) & (lengths <= bounds)).tolist()
+        with self._lock:
+            self.calls["ok"] += sum(are_made)
+            self.spent_ns += time.monotonic_ns() - begun_ns
+        made = zip(targets, lengths.tolist(), are_made, strict=True)
+        return [target[:length] if is_made else None for target, length, is_made in made]
 
     def causes(self) -> dict[str, str]:
         """Return the present conditions."""
@@ -86,6 +112,10 @@ class GuardedStep:
         if (now_s := time.monotonic()) >= self._failure[0]:
             self._failure = now_s + _SHOWN_S, error.cause
             _log.error("%s", error, exc_info=error.__cause__)
+
+    def _is_off_for(self, tenant: str) -> bool:
+        off = self._off_for() if self._hung else ()
+        return tenant in off or len(off) >= MAX_HUNG_TENANTS
 
     def _off_for(self) -> set[str]:
         return {tenant for tenant, call in self._hung if not call.has_returned}

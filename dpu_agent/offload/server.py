@@ -20,18 +20,25 @@ import numpy as np
 
 from dpu_agent.data.cipher.offloaded import SPARE_WORKSPACES, OffloadedCommand
 from dpu_agent.data.worker import WorkerDeadError
+from dpu_agent.offload.apply_work import ApplyWork
 from dpu_agent.offload.batches import NOTHING, Move, OffloadBatch, item_batches
 from dpu_agent.offload.cipher_threads import CipherThreads, has_kernels, word_of
 from dpu_agent.offload.lane_pools import LanePools, OpenPool
 from dpu_agent.offload.pipelines import Pipeline
-from dpu_agent.offload.work import Means, Work, work_of
+from dpu_agent.offload.work import JobWork, Means, RetrieveWork, StoreWork, Work
 from kvlane.base.system.processors import keep_apart
+from kvlane.capsule import Opcode
 from kvlane.errors import KvlaneError
 from kvlane.kernels.native.records import NULL
 from kvlane.transport.verbs.enums import WrOpcode
 from kvlane.transport.verbs.protocols import Device
 from kvlane.transport.verbs.records import SEND_WR
 
+_WORK_OF: dict[int, type[Work]] = {
+    Opcode.OFFLOAD: JobWork,
+    Opcode.STORE: StoreWork,
+    Opcode.RETRIEVE: RetrieveWork,
+}
 _log = logging.getLogger(__name__)
 
 
@@ -106,7 +113,8 @@ class OffloadServer:
 
     def take(self, command: OffloadedCommand) -> None:
         """Cut a command into batches, and start as many as there are free workspaces."""
-        work = work_of(command, self.pipelines[command.session_id], self._means)
+        kind = ApplyWork if command.step else _WORK_OF[command.opcode]
+        work = kind(command, self.pipelines[command.session_id], self._means)
         batches = item_batches(work)
         starts_ciphers = self._ciphers is None and self._suits_ciphers(work) and has_kernels()
         if starts_ciphers or any(batch.is_long not in self._pools.opened for batch in batches):

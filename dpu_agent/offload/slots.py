@@ -17,6 +17,9 @@ from kvlane.errors import StorageError
 from kvlane.kernels.native.calls import PROTOTYPE
 from kvlane.limits import MAX_BLOCK_BYTES
 
+Place = tuple[int, int]
+"""A block's offset in the arena, and its length."""
+
 
 class SlotBytes:
     """Reads pinned slots and writes reserved ones."""
@@ -32,6 +35,11 @@ class SlotBytes:
         """Whether the processor can address the slots."""
         return self._copy is None
 
+    @property
+    def memory(self) -> NDArray[np.uint8]:
+        """The bytes in which places lie, if they ``are_seen``."""
+        return self._arena.buffer
+
     def is_published(self, slot: int) -> bool:
         """Return False for a pinned block that was deleted, whose key may have a new block."""
         table = np.asarray(self._store.arrays.table)
@@ -41,17 +49,19 @@ class SlotBytes:
         """Return the size of a slot's block."""
         return int(self._lengths[slot])
 
-    def offsets(self, slots: list[int]) -> dict[int, int]:
-        """Return the places of pinned slots for ``read``. One call costs as much as many slots."""
+    def places(self, slots: list[int]) -> dict[int, Place]:
+        """Return the places of pinned slots. One call costs as much as many slots."""
         offsets = self._store.slot_offset(np.array(slots, np.int64)).tolist()
-        return dict(zip(slots, offsets, strict=True))
+        places = zip(offsets, self._lengths[slots].tolist(), strict=True)
+        return dict(zip(slots, places, strict=True))
 
-    def read(
-        self, slot: int, most_bytes: int = MAX_BLOCK_BYTES, offset: int | None = None
-    ) -> NDArray[np.uint8]:
-        """Return the start of a slot's block: a view, or a copy out of device memory."""
-        offset = self._store.slot_offset(slot) if offset is None else offset
-        stored = self._arena.buffer[offset : offset + min(self.length(slot), most_bytes)]
+    def read(self, slot: int, most_bytes: int = MAX_BLOCK_BYTES) -> NDArray[np.uint8]:
+        """Return ``view`` of one slot."""
+        return self.view((self._store.slot_offset(slot), self.length(slot)), most_bytes)
+
+    def view(self, place: Place, most_bytes: int) -> NDArray[np.uint8]:
+        """Return the start of a block in its place, or as a copy out of device memory."""
+        stored = self._arena.buffer[place[0] : place[0] + min(place[1], most_bytes)]
         if self._copy is None:
             return stored
         copied = np.empty(len(stored), np.uint8)

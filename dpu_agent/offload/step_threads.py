@@ -27,10 +27,13 @@ class _LeftBehind(BaseException):
 
 @dataclass(slots=True)
 class StepCall:
-    """One call of a step."""
+    """One call of a step, or a loop of calls whose ``progress`` starts the time anew."""
 
-    left_ms: int
+    timeout_ms: int
     on_hang: Callable[[StepCall], StepError]
+    progress: Callable[[], int] = int
+    seen_progress: int = 0
+    spent_ms: int = 0
     has_returned: bool = False
     is_left_behind: bool = False
 
@@ -53,8 +56,10 @@ class _StepThread:
     def require_punctual(self) -> None:
         with self.lock:
             if (call := self.call) is not None and not call.has_returned:
-                call.left_ms -= _LOOK_EVERY_MS
-                if call.left_ms < 0:
+                if (progress := call.progress()) != call.seen_progress:
+                    call.seen_progress, call.spent_ms = progress, 0
+                call.spent_ms += _LOOK_EVERY_MS
+                if call.spent_ms > call.timeout_ms:
                     call.is_left_behind = True
                     _local.lease = None
                     raise call.on_hang(call)

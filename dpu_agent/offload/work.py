@@ -8,7 +8,7 @@ may end at any time, and a host gets no byte before its tag is verified.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
@@ -27,7 +27,7 @@ from dpu_agent.offload.profile import Accelerators, Way
 from dpu_agent.offload.slots import SlotBytes
 from dpu_agent.offload.summing import crc32_of
 from dpu_agent.offload.workspace_pool import AgentPools
-from kvlane.capsule import CommandFlags, KeyStatus, Opcode
+from kvlane.capsule import CommandFlags, KeyStatus
 from kvlane.codecs.run import run_steps
 from kvlane.codecs.steps import CUSTOM, QUANTISE, Step, is_custom, unpack_steps
 from kvlane.errors import (
@@ -68,6 +68,8 @@ class WorkItem:
     """Offset of the part of the output that goes to the host."""
     length: int = 0
     checksum: int = 0
+    stored_bytes: int = 0
+    """The bytes in slots that a custom step reads for it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -240,11 +242,11 @@ class RetrieveWork(Work):
         """The plain length of each frame, by its position."""
         self._without_tables: set[int] = set()
         self._foreign: set[int] = set()
+        self._sums = command.results["checksum"].tolist()
+        self._places = means.slots.places([slot for slot in self.slots if slot >= 0])
 
     def items(self) -> Iterator[WorkItem]:
         """List the pinned blocks."""
-        self._sums = self.command.results["checksum"].tolist()
-        self._offsets = self.means.slots.offsets([slot for slot in self.slots if slot >= 0])
         for position, slot in enumerate(self.slots):
             if slot >= 0:
                 item = WorkItem(position, HostRange(), self._ranges[position], 0)
@@ -256,20 +258,16 @@ class RetrieveWork(Work):
                     item.status = KeyStatus.ABORTED
                 yield item
 
-    def _read(self, item: WorkItem, most_bytes: int = MAX_BLOCK_BYTES) -> Bytes:
-        slot = self.slots[item.position]
-        return self.means.slots.read(slot, most_bytes, self._offsets[slot])
+    def _read(self, position: int, most_bytes: int = MAX_BLOCK_BYTES) -> Bytes:
+        return self.means.slots.view(self._places[self.slots[position]], most_bytes)
 
-    def _plain_bytes(self, item: WorkItem) -> int:
-        """Return the length of an item's block, and note it if it is a frame."""
-        head = self._read(item, _HEADER_BYTES)
-        if head[:MARK_BYTES].tobytes() != mark_of(self._keys[item.position].tobytes()):
-            return self.means.slots.length(self.slots[item.position])
-        self._frames[item.position] = nbytes = plain_length(head)
-        return nbytes
+    def _has_mark(self, position: int, head: Bytes) -> bool:
+        return head[:MARK_BYTES].tobytes() == mark_of(self._keys[position].tobytes())
 
     def _measure(self, item: WorkItem) -> None:
-        item.room = self._plain_bytes(item)
+        item.room = self._places[self.slots[item.position]][1]
+        if self._has_mark(item.position, head := self._read(item.position, _HEADER_BYTES)):
+            item.room = self._frames[item.position] = plain_length(head)
         part, wanted = self.command.part_offset, item.target.length
         item.start, item.length = (0, item.room) if part == WHOLE else (part, wanted)
         if item.room > self.means.max_block_bytes:
@@ -279,7 +277,7 @@ class RetrieveWork(Work):
 
     def compute(self, item: WorkItem, source: Bytes, out: Bytes) -> None:
         """Decode. The decoded block gets a new checksum, so the frame is checked first."""
-        source = self._read(item)
+        source = self._read(item.position)
         if item.position not in self._frames:
             out[:], item.checksum = source, self._sums[item.position]
         elif self._decode(item, source, out):
@@ -313,49 +311,3 @@ class RetrieveWork(Work):
         elif not item.status and item.position in self._frames:
             self.means.counts["decoded_blocks"] += 1
         super().conclude(item, out)
-
-
-class ApplyWork(RetrieveWork):
-    """RETRIEVE with a step: decode each block, and return the step's output for it."""
-
-    def __init__(self, command: OffloadedCommand, pipeline: Pipeline, means: Means) -> None:
-        super().__init__(command, pipeline, means)
-        steps = self._steps_in(command.step)
-        self._steps = steps if [step.kind for step in steps] == [CUSTOM] else []
-
-    @property
-    def suits_threads(self) -> bool:
-        """They run no custom step."""
-        return False
-
-    def _measure(self, item: WorkItem) -> None:
-        item.room = min(item.target.length, self.means.accelerators.max_buffer_bytes)
-        if not self._steps:
-            item.status = KeyStatus.UNSUPPORTED
-        elif self._plain_bytes(item) > self.means.max_block_bytes:
-            item.status = KeyStatus.ABORTED
-
-    def compute(self, item: WorkItem, source: Bytes, out: Bytes) -> None:
-        """The step reads a raw block in its slot."""
-        block = source = self._read(item)
-        if item.position in self._frames:
-            block = np.empty(self._frames[item.position], np.uint8)
-            if not self._decode(item, source, block):
-                return
-        try:
-            item.length = run_steps(self._steps, block, out)
-            item.checksum = crc32_of(out[: item.length].data)
-        except OutputTooSmallError:
-            item.status = KeyStatus.BAD_LENGTH
-
-
-def work_of(command: OffloadedCommand, pipeline: Pipeline, means: Means) -> Work:
-    """Return the work for a command."""
-    return (ApplyWork if command.step else _WORK_OF[command.opcode])(command, pipeline, means)
-
-
-_WORK_OF: dict[int, Callable[[OffloadedCommand, Pipeline, Means], Work]] = {
-    Opcode.OFFLOAD: JobWork,
-    Opcode.STORE: StoreWork,
-    Opcode.RETRIEVE: RetrieveWork,
-}

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from kvlane.codecs._custom_kernels import compiled
+from kvlane.codecs._custom_kernels import sweeping as sweeping
 from kvlane.codecs.buffers import Bytes, put
 from kvlane.codecs.steps import Step, StepDefinition, require_custom_name
 from kvlane.errors import ConfigError, StepError
@@ -56,6 +57,7 @@ class CustomStep:
         """Compile the numba functions, or raise ``ConfigError``."""
         for function in filter(None, (self.function, self.inverse)):
             compiled(function)
+        sweeping(self.function)
 
     def run(self, source: Bytes, arguments: bytes, target_bytes: int, *, undo: bool) -> Bytes:
         """Return the output, or raise ``StepError``.

@@ -20,7 +20,7 @@ from tests.support.agent_process import AgentProcess
 from tests.support.cluster.clusters import cluster_of
 from tests.support.offload import trial_steps
 from tests.support.offload.pipelines import AES, KeyPlace
-from tests.support.offload.trial_steps import SETTING, flip, moody, spin, total, total_of
+from tests.support.offload.trial_steps import SETTING, flip, moody, picky, spin, total, total_of
 from tests.support.repository import ROOT
 from tests.support.waiting import wait_until
 
@@ -129,6 +129,23 @@ def test_a_bad_step_fails_only_its_blocks_and_is_a_condition():
         assert page.value("kvlane_step_calls_total", step="moody@1", outcome="ok") == 6
 
 
+@pytest.mark.parametrize("transport", ["shm", "tcp"])
+def test_rows_of_one_array_get_their_own_outputs_and_no_other_bytes(transport):
+    blocks = [b"\2abc", b"\11a", b"\1abcdefg", None, b"\3abc", b"\0", b"\2xyz", b"\4abc", b"\1"]
+    keys = [bytes([number]) * 32 for number in range(len(blocks))]
+    with AgentProcess(SETTING, *LINKS[transport]) as agent, connect(agent) as dpu:
+        assert dpu.offload(flip.step(), [b"\xee" * 4096] * 16).ok.all()  # soils the workspaces
+        with connect(agent, pipeline="zstd") as piped:
+            assert piped.store(keys[6:7], blocks[6:7]).ok.all()
+        for key, block in zip(keys, blocks, strict=True):
+            assert block is None or dpu.store([key], [block]).ok.all()
+        result = dpu.apply(picky.step(), keys, into := np.zeros((len(keys), 8), np.uint8))
+        assert [*result.statuses] == [OK, FAILED, OK, KeyStatus.NOT_FOUND, OK, FAILED, OK, OK, OK]
+        wanted = [b"\2a", b"", b"\1", b"", b"\3ab", b"", b"\2x", b"\4abc", b"\1"]
+        assert [row.tobytes().rstrip(b"\0") for row in into] == wanted
+        assert [*map(bytes, result.outputs)] == wanted
+
+
 @pytest.mark.slow
 def test_a_step_that_hangs_is_off_until_it_returns(tmp_path):
     hanging = moody.step(os.fsencode(release := tmp_path / "release"))
@@ -160,11 +177,13 @@ def test_a_hang_spares_other_tenants_until_several_have_one(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_compiled_step_that_never_ends_stops_neither_other_calls_nor_the_agents_end():
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_compiled_step_that_never_ends_stops_neither_other_calls_nor_the_agents_end(count):
     with AgentProcess(SETTING) as agent:
         with connect(agent) as dpu:
-            assert dpu.store([key := bytes(32)], [b"\1"]).ok.all()
-            assert dpu.apply(spin.step(), [key]).statuses == [FAILED]
+            keys = [key := bytes(32), *(bytes([number]) * 32 for number in range(1, count))]
+            assert dpu.store(keys, [b"\1"] * count).ok.all()
+            assert [*dpu.apply(spin.step(), keys).statuses] == [FAILED] * count
             assert totals(dpu, [key]) == [total_of(b"\1")]
             assert dpu.delete([key]) == [OK]
         assert agent.end()[0] == 0

@@ -8,7 +8,7 @@ import numpy as np
 
 from host_driver import custom_step
 
-NAMES = "total", "flip", "moody", "spin"
+NAMES = "total", "flip", "moody", "spin", "picky"
 SETTING = "--set=offload.steps=" + ",".join(f"{__name__}:{name}" for name in NAMES)
 
 
@@ -68,3 +68,13 @@ def spin(source, _arguments, target):
         turns = (turns * 3 + 1) % 1000
     target[0] = turns
     return 1
+
+
+@custom_step(version=1, output_ratio=1)
+@numba.njit
+def picky(source, _arguments, target):
+    """Copies as many bytes as its source's first one says, and raises for 0."""
+    if source[0] == 0:
+        raise ValueError
+    target[:] = source
+    return source[0]
