@@ -72,8 +72,8 @@ class GuardedStep:
         if sweep is None or bounds.max() > most_bytes or self._is_off_for(tenant):
             return [None] * len(places)
         targets, lengths = np.zeros((len(rows), most_bytes), np.uint8), np.full(len(rows), -1)
-        call = StepCall(self._step.timeout_ms, partial(self._turn_off, tenant))
-        call.progress, begun_ns = lambda: np.count_nonzero(lengths >= 0), time.monotonic_ns()
+        on_hang, begun_ns = partial(self._turn_off, tenant), time.monotonic_ns()
+        call = StepCall(self._step.timeout_ms, on_hang, lambda: int((lengths >= 0).sum()))
         given = memory, rows, np.frombuffer(arguments, np.uint8), targets, lengths
         with suppress(Exception):
             call_step(partial(sweep, *given), call)

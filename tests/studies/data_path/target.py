@@ -9,10 +9,11 @@ from contextlib import ExitStack, closing
 from functools import partial
 from itertools import product, takewhile
 from statistics import median
+from typing import Any
 
 import numpy as np
 
-import host_driver
+from host_driver import SyncDpu, connect_sync
 from host_driver.emulated import LaunchedAgent
 from kvlane_tools.bench.report import Goal, Report, summarise
 from kvlane_tools.bench.rounds import Progress, alternate
@@ -27,9 +28,9 @@ _MOST_BYTES, _MOST_S, _PASSES = 1024 * MIB, 0.2, 3
 _OPTIONS = "--capacity=4GiB", "--listen=127.0.0.1:0", "--ready-json", "--exit-on-stdin-eof"
 
 
-def _pass(dpu, way, batches, buffers):
+def _pass(dpu: SyncDpu, way: str, batches: Any, buffers: list[Any]) -> tuple[float, list[Any]]:
     """Return the rate, and the batches that were moved in time."""
-    began_s, flying, moved = time.perf_counter(), deque(), []
+    began_s, flying, moved = time.perf_counter(), deque[Any](), list[Any]()
     for keys in takewhile(lambda _: time.perf_counter() < began_s + _MOST_S, batches):
         rows = buffers[len(moved) % len(buffers)]
         moved.append(keys)
@@ -42,7 +43,7 @@ def _pass(dpu, way, batches, buffers):
     return len(moved) * buffers[0].nbytes / (time.perf_counter() - began_s) / 1e9, moved
 
 
-def _loop(dpu, buffers):
+def _loop(dpu: SyncDpu, buffers: list[Any]) -> list[float]:
     rates = []
     for _ in range(_PASSES):
         count, blocks = _MOST_BYTES // buffers[0].nbytes, len(buffers[0])
@@ -53,7 +54,7 @@ def _loop(dpu, buffers):
     return [*map(median, zip(*rates, strict=True))]
 
 
-def _best_loops(dpu, block_bytes):
+def _best_loops(dpu: SyncDpu, block_bytes: int) -> tuple[list[str], dict[str, Any]]:
     """Choose each way's loop beforehand: the best of the counted rounds would win by noise."""
     memory = dpu.alloc(max(_IN_FLIGHT) * max(_CALL_MIB) * MIB).reshape(-1, block_bytes)
     memory[:] = 1
@@ -68,7 +69,7 @@ def _best_loops(dpu, block_bytes):
     return best, {name: loops[name] for name in best}
 
 
-def _rates_of(trial, block_bytes):
+def _rates_of(trial: Trial, block_bytes: int) -> list[float]:
     return [each.gb_per_s for each in trial.rates(block_bytes, 1, on_ssd=False)]
 
 
@@ -80,7 +81,7 @@ def run(rounds: int, progress: Progress) -> Report:
             options = *_OPTIONS, f"--set=device.transports={transport}"
             (agent := undo.enter_context(closing(LaunchedAgent(options)))).wait_ready()
             trial = Trial(agent.control, "", {"tls_directory": ""}, [block_bytes], undo)
-            dpu = undo.enter_context(host_driver.connect_sync(agent.control))
+            dpu = undo.enter_context(connect_sync(agent.control))
             best, sides = _best_loops(dpu, block_bytes)
             sides[_OURS] = partial(_rates_of, trial, block_bytes)
             values = alternate(rounds, sides, progress, report, warm_up=False)
