@@ -57,6 +57,8 @@ _STATUS = {
     "/kvlane.control.v1.DurabilityService/ListBackups",
 }
 """They only read, but show all tenants, so a policy keeps them for those who administer."""
+_BENCH = {f"/kvlane.control.v1.BenchService/{name}" for name in ("HoldBench", "StepBench")}
+"""They move only a benchmark's blocks. Under a policy, a tenant must not escape its figures."""
 _FOR_ALL_KNOWN = {
     *_HEALTH,
     *_CONVERSATIONS,
@@ -136,7 +138,7 @@ class CallGate(aio.ServerInterceptor):  # type: ignore[type-arg]
 class _GuardedCall:
     def __init__(self, guard: Guard, method: str, context: Any, arrival: Arrival | None) -> None:
         self._arrival = arrival
-        self.address = str(arrival.peer.host or "") if arrival else ""
+        self.address = arrival.host.strip("[]") if arrival else ""
         self._guard, self._method, self._context = guard, method, context
         self.identity, self._target = ANONYMOUS, ""
         if guard.tls is not None:
@@ -176,8 +178,8 @@ class _GuardedCall:
                 f"the agent's policy has no rule for {who}; add one, or use the TLS directory "
                 "of an identity that it lists"
             )
-        is_status = self._method in _STATUS and not guard.config.policy_file
-        if not (self._method in _FOR_ALL_KNOWN or is_status or guard.policy.administers(who)):
+        is_open = self._method in _STATUS | _BENCH and not guard.config.policy_file
+        if not (self._method in _FOR_ALL_KNOWN or is_open or guard.policy.administers(who)):
             raise PermissionDeniedError(
                 f"{who} may not call {self._action!r}; {_way_to_administer(guard)}"
             )

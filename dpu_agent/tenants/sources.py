@@ -140,10 +140,10 @@ class Sources:
         source, share = divmod(owner, 1 << SHARE_BITS)
         return self._sources[source].name.id or self._share_ids[share]
 
-    def numbers_of(self, namespace: str) -> list[int]:
-        """Return the sources whose blocks surely belong to a namespace."""
-        own = OwnerName.of_namespace(namespace).id
-        return [number for number, each in enumerate(self._sources) if each.name.id == own]
+    def numbers_of(self, is_chosen: Callable[[str], bool]) -> list[int]:
+        """Return the sources whose blocks surely belong to a chosen namespace."""
+        names = enumerate(each.name for each in self._sources)
+        return [number for number, own in names if own.is_namespace and is_chosen(own.name)]
 
     def id_in_files(self, owner: int) -> int:
         """Return ``id_of`` once its name is durable, and else a tenant's id. This may block."""

@@ -93,6 +93,7 @@ MAX_CUSTOM_STEPS = 64
 MAX_HUNG_TENANTS = 4
 """With calls of so many tenants hanging in it, a custom step is off for all."""
 MIN_BENCH_BLOCK_BYTES, MAX_BENCH_BLOCK_BYTES, MAX_BENCH_SIZES = 1 << 10, 64 << 20, 16
+MAX_BENCH_S = 3600
 MAX_STEP_ARGUMENT_BYTES = 16 << 10
 """The arguments of a call's custom steps together. They travel in each of its capsules."""
 MAX_APPLIED_KEYS = 128

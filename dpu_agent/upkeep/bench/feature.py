@@ -26,13 +26,14 @@ from dpu_agent.core.feature import AgentParts, Feature
 from dpu_agent.tenants.sources import source_of
 from dpu_agent.tiers.movers.eviction import reserve_bytes
 from kvlane.base.system.machine import machine_facts
-from kvlane.base.system.processors import thread_times_ns, usable_processors
+from kvlane.base.system.processors import thread_times_ns
 from kvlane.capsule import KeyArray
 from kvlane.control.conversations import require_name
 from kvlane.control.v1 import bench_pb2 as messages
 from kvlane.control.v1 import bench_pb2_grpc
 from kvlane.errors import CapacityError, ConfigError, StorageError
 from kvlane.keys import key_names
+from kvlane.limits import MAX_BENCH_S
 from kvlane.transport.verbs.routes import link_mbit_per_s
 
 _NAMESPACE = "kvlane-bench"
@@ -54,6 +55,9 @@ class Bench(Feature, bench_pb2_grpc.BenchServiceServicer):
         bench_pb2_grpc.add_BenchServiceServicer_to_server(self, server)  # type: ignore[no-untyped-call]
         return str(messages.DESCRIPTOR.services_by_name["BenchService"].full_name)
 
+    async def open(self) -> None:
+        await self._remove_blocks()  # a crash has left them
+
     async def drain(self) -> None:
         await self._end()
 
@@ -69,7 +73,7 @@ class Bench(Feature, bench_pb2_grpc.BenchServiceServicer):
         self.parts.agent.reports.rows.leave_out(namespace)
         try:
             await context.write(await asyncio.to_thread(_described, namespace, caller_address()))
-            await asyncio.Event().wait()
+            await asyncio.sleep(MAX_BENCH_S)
         finally:
             await asyncio.shield(self._end())
 
@@ -79,11 +83,18 @@ class Bench(Feature, bench_pb2_grpc.BenchServiceServicer):
                 await self.parts.agent.close_sessions(
                     "its benchmark has ended", lambda who: who.namespace == namespace
                 )
-                with suppress(StorageError):  # the blocks are cache, and the tiers' fault shows
-                    await self._move(messages.BENCH_MOVE_AWAY)
+                await self._remove_blocks()
                 self.parts.agent.reports.rows.leave_out(None)
                 self._note_fleeting([])
                 self._namespace = ""
+
+    async def _remove_blocks(self) -> None:
+        if self._sources():
+            with suppress(StorageError):  # the blocks are cache, and the tiers' fault shows
+                await self._move(messages.BENCH_MOVE_AWAY)
+
+    def _sources(self) -> list[int]:
+        return self.parts.sources.numbers_of(lambda name: name.rpartition("/")[2] == _NAMESPACE)
 
     def _note_fleeting(self, sources: list[int]) -> None:
         """An idle SSD would take copies of the blocks, and wear for nothing."""
@@ -96,7 +107,7 @@ class Bench(Feature, bench_pb2_grpc.BenchServiceServicer):
         async with errors_as_status(context), self._turn:
             if not self._namespace:
                 raise ConfigError("no benchmark is open; run it again")
-            self._note_fleeting(self.parts.sources.numbers_of(self._namespace))
+            self._note_fleeting(self._sources())
             if request.move:
                 await self._move(request.move)
         blocks, lanes = self.parts.blocks, self.parts.agent.lanes.each
@@ -122,7 +133,7 @@ class Bench(Feature, bench_pb2_grpc.BenchServiceServicer):
 
     def _own_keys(self) -> Iterator[KeyArray]:
         """Find the blocks by their slots' sources, which is much faster than a walk."""
-        stores, sources = self.parts.blocks.stores, self.parts.sources.numbers_of(self._namespace)
+        stores, sources = self.parts.blocks.stores, self._sources()
         for tier, store in enumerate(stores):
             slots = np.flatnonzero(np.isin(store.arrays.sources[: len(store.used_table)], sources))
             for first in range(0, len(slots), PIECE_SLOTS):
@@ -143,6 +154,5 @@ def _described(namespace: str, caller: str) -> messages.HoldBenchResponse:
     return messages.HoldBenchResponse(
         namespace=namespace,
         machine=json.dumps(machine_facts()),
-        processors=usable_processors(),
-        link_mbit_per_s=link_mbit_per_s(caller),
+        link_mbit_per_s=link_mbit_per_s(caller) or 0,
     )

@@ -64,15 +64,14 @@ def use_of(work_ns: Sequence[int], seconds: float, processors: int) -> float:
     return min(max(*work_ns, 0, sum(work_ns) / processors) / 1e9 / seconds, 1)
 
 
-def limit_of(uses: dict[Limit, float], work: Work, *, has_wire: bool) -> Limit:
-    """Return the saturated part. If all wait, they wait for the SSDs or for a slower hop."""
+def limit_of(uses: dict[Limit, float], awaited: Limit | None) -> Limit:
+    """Return the saturated part, or else the ``awaited`` one, whose capacity is unknown."""
     known = {part: use for part, use in uses.items() if use < _LEAST_WRONG_LINK}
     for outer in Limit.QUOTA, Limit.WIRE:  # threads that wait for these may poll
         if uses.get(outer, 0) >= (1 + _SATURATED) / 2 and (outer in known or outer is Limit.QUOTA):
             return outer
-    if known[busiest := max(known, key=known.__getitem__)] >= _SATURATED:
-        return busiest
-    return Limit.SSD if work is Work.FROM_SSD else Limit.WIRE if has_wire else busiest
+    busiest = max(known, key=known.__getitem__)
+    return busiest if awaited is None or known[busiest] >= _SATURATED else awaited
 
 
 @dataclass(slots=True)
@@ -82,9 +81,10 @@ class TargetReport:
     host: dict[str, Any]
     agent: dict[str, Any]
     transport: str
+    has_tls: bool
     pipeline: str
-    link_gb_per_s: float
-    """That of the slower end; 0 if neither tells one."""
+    link_gb_per_s: float | None
+    """That of the slower end; None if neither tells one."""
     rows: list[Row] = field(default_factory=list)
     verified_bytes: int = 0
     notes: list[str] = field(default_factory=list)
@@ -96,15 +96,15 @@ class TargetReport:
     def as_text(self) -> str:
         """Format for a terminal. The last two columns are those of a row's highest rate."""
         most = max((rate.processes for row in self.rows for rate in row.rates), default=2)
-        table = Table(box=None, pad_edge=False)
-        heads = ["block", "work", "median\nus", "p99\nus", "GB/s of 1\nprocess", f"GB/s\nof {most}"]
-        for head in (*heads, *["of\nlink"] * bool(self.link_gb_per_s), "limit"):
+        table = Table(box=None, pad_edge=False, collapse_padding=True)
+        heads = ["block", "work", "median\nus", "p99\nus", "1 process\nGB/s"]
+        heads += [f"{most} processes\nGB/s", *["link\nused"] * bool(self.link_gb_per_s), "limit"]
+        for head in heads:
             table.add_column(head, justify="left" if head in ("work", "limit") else "right")
         for row in self.rows:
             table.add_row(*map(cell, self._cells(row)))
-        link = f"a link of {self.link_gb_per_s:g} GB/s" if self.link_gb_per_s else "no link speed"
-        steps = f"the pipeline {self.pipeline}" if self.pipeline else "no pipeline"
-        head = f"Over {self.transport}, with {link} and {steps}:"
+        link = f"{self.link_gb_per_s:g} GB/s" if self.link_gb_per_s else "unknown"
+        head = f"transport {self.transport}; link {link}; pipeline {self.pipeline or 'none'}"
         foot = f"{self.verified_bytes / 1e9:.1f} GB were verified.", *self.notes
         return terminal_text(cell(head), table, *map(cell, foot)).rstrip()
 

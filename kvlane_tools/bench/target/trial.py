@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
@@ -39,6 +40,8 @@ _LEAST_BYTES = 64 * MIB
 _FULL_PART = 8
 """With the user's consent, the blocks take this part of a full tier."""
 _SINGLE_CALLS, _MOST_PROCESSES, _LEAST_GAIN = 1000, 16, 1.1
+_SSD_SHARE = 0.8
+"""Above this share of the rate from memory, the SSDs are not the limit."""
 _TIMEOUT_MS = 60_000
 
 
@@ -57,7 +60,7 @@ class Trial:
         control = ControlClient(target, tls_directory=driver["tls_directory"])
         self._control, self._undo = undo.enter_context(closing(control)), undo
         agent, stats = control.get_capabilities(), control.stats()
-        self._held = held = next(undo.enter_context(closing(control.hold_bench(tenant))))
+        held = next(undo.enter_context(closing(control.hold_bench(tenant))))
         control.timeout_ms = _TIMEOUT_MS
         self._sizes = sorted({min(each, _longest(agent.max_block_bytes)) for each in sizes})
         self._usual_bytes = min(self._sizes, key=lambda each: abs(each - 2 * MIB))
@@ -74,15 +77,17 @@ class Trial:
         self._threads = ThreadPoolExecutor(_MOST_PROCESSES)
         quotas = [e.gb_per_s for e in stats.tenants if e.name in names_of(held.namespace)]
         self._quota_gb_per_s = min(filter(None, quotas), default=0)
-        their_link = held.link_mbit_per_s if held.HasField("link_mbit_per_s") else None
-        self._has_wire = dpu.transport != SHM and their_link is not None
         self._may_evict, self._call_bytes = False, _CALL_BYTES
-        host = machine_facts() | {"kvlane": installed_release(), "processors": usable_processors()}
-        host["link_mbit_per_s"] = link_mbit_per_s(parse_endpoint(target)[0])
-        theirs = json.loads(held.machine) | {"kvlane": stats.kvlane_version}
-        theirs |= {"processors": held.processors, "link_mbit_per_s": their_link}
-        link = min(filter(None, (_gb_per_s(e, dpu.transport) for e in (host, theirs))), default=0)
-        self.report = TargetReport(host, theirs, dpu.transport, dpu.pipeline, link)
+        self._from_memory: dict[tuple[int, int], float] = {}
+        """The last rate, by size and processes."""
+        own_link = link_mbit_per_s(parse_endpoint(target)[0])
+        self._wire = None if dpu.transport == SHM or own_link is None else Limit.WIRE
+        host = machine_facts() | {"kvlane": installed_release(), "link_mbit_per_s": own_link or 0}
+        theirs = json.loads(held.machine)
+        theirs |= {"kvlane": stats.kvlane_version, "link_mbit_per_s": held.link_mbit_per_s}
+        links = filter(None, (_gb_per_s(each, dpu.transport) for each in (host, theirs)))
+        facts = dpu.transport, bool(driver["tls_directory"]), dpu.pipeline, min(links, default=None)
+        self.report = TargetReport(host, theirs, *facts)
 
     def question(self) -> str:
         """Return the question whose yes ``run`` needs, or "" if no block has to leave a tier."""
@@ -101,7 +106,7 @@ class Trial:
         """Fill the report. ``advance`` is told each part as it begins, with the finished share."""
         has_ssd = self._step(_STAY, self._usual_bytes).HasField("ssd")
         parts = [(size, on_ssd) for size in self._sizes for on_ssd in (False, True)[: 1 + has_ssd]]
-        advance("the number of processes", 0)
+        advance("how many processes gain", 0)
         many = self._enough_processes()
         for number, (size, on_ssd) in enumerate(parts, 1):
             name = f"{bytes_text(size)} {'on SSD' if on_ssd else 'in memory'}"
@@ -120,7 +125,8 @@ class Trial:
         size = self._usual_bytes
         blocks = self._room_blocks(size, on_ssd=False)
         single_s = self._latencies(size, blocks, on_ssd=False)[-1].median_us / 1e6
-        self._call_bytes = min(int(size / single_s * _CALL_S), _CALL_BYTES)
+        bytes_per_s = min(size / single_s, 1e9 * self._quota_gb_per_s or math.inf)
+        self._call_bytes = min(int(bytes_per_s * _CALL_S), _CALL_BYTES)
         best, processes = 0.0, 1
         while 2 * processes <= min(_MOST_PROCESSES, usable_processors(), blocks):
             best = best or self.rates(size, processes, on_ssd=False)[-1].gb_per_s
@@ -186,9 +192,13 @@ class Trial:
         bounds = {Limit.WIRE: self.report.link_gb_per_s, Limit.QUOTA: self._quota_gb_per_s}
         uses = {
             Limit.HOST: use_of(host_ns, seconds, usable_processors()),
-            Limit.AGENT: use_of(agent_ns, seconds, self._held.processors),
+            Limit.AGENT: use_of(agent_ns, seconds, self.report.agent["processors"]),
         } | {part: gb_per_s / bound for part, bound in bounds.items() if bound}
-        limit = limit_of(uses, work, has_wire=self._has_wire)
+        if work is Work.FROM_MEMORY:
+            self._from_memory[size, len(children)] = gb_per_s
+        of_memory = self._from_memory.get((size, len(children)), math.inf)
+        waits_for_ssd = work is Work.FROM_SSD and gb_per_s < _SSD_SHARE * of_memory
+        limit = limit_of(uses, Limit.SSD if waits_for_ssd else self._wire)
         uses = {part: round(use, 2) for part, use in uses.items()}
         return Rate(len(children), round(gb_per_s, 3), uses, limit)
 
@@ -232,6 +242,6 @@ def _longest(limit_bytes: int) -> int:
 def _gb_per_s(machine: Mapping[str, Any], transport: str) -> float:
     """Return the speed of one end's link, or 0. For RDMA, that is its fastest port."""
     if transport != RDMA:
-        return 0 if transport == SHM else (machine["link_mbit_per_s"] or 0) / 8000
+        return 0 if transport == SHM else machine["link_mbit_per_s"] / 8000
     rates = [rate for card in machine["cards"].values() for rate in card["link_speeds"].values()]
     return max((float(rate.split()[0]) / 8 for rate in rates if rate), default=0)

@@ -219,7 +219,8 @@ def test_a_secured_agents_page_has_only_what_its_metrics_have(tmp_path):
         wait_until(lambda: ann.stats().conditions)
         text = text_of(agent).replace(agent.metrics, "")
         with agent.client("root") as root:
-            assert (len(root.stats().hosts), len(ann.stats().hosts)) == (1, 0)
+            assert [each.address for each in root.stats().hosts] == ["127.0.0.1"]
+            assert not ann.stats().hosts
     assert "annex" in text
     assert "only kvlane status shows quotas" in text
     assert REMEDIES["tenant_unmatched"].replace("`", "") in text

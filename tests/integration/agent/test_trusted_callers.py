@@ -48,10 +48,9 @@ NEEDS = {
         ConversationService/FindConversations ConversationService/ChangeConversation
         ClusterService/GetCluster ClusterService/ListMembers ClusterService/Locate
         DurabilityService/GetStorage DurabilityService/ListBackups HeartbeatService/Ping
-        ServerReflection/ServerReflectionInfo""",
+        BenchService/HoldBench BenchService/StepBench ServerReflection/ServerReflectionInfo""",
     ADMINISTRATION: """AgentService/Drain AgentService/CancelDrain ClusterService/Join
         ClusterService/HandOver ClusterService/Forget ClusterService/Admit
-        BenchService/HoldBench BenchService/StepBench
         DurabilityService/RunTask TrafficService/Record InventoryService/GetInventory
         LifeCycleService/Init DeviceService/GetDevices DeviceService/SetNumVfs Health/List""",
 }

@@ -2,10 +2,11 @@
 
 import json
 import os
+import shlex
 import signal
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import numpy as np
 import pytest
@@ -13,7 +14,9 @@ from click.testing import CliRunner
 
 import host_driver
 from host_driver.control import ControlClient
+from kvlane.control.v1.bench_pb2 import BENCH_MOVE_TO_SSD
 from kvlane.errors import CapacityError
+from kvlane_tools.bench.lab_agents import AGENT_PORT, launch_agent
 from kvlane_tools.bench.target import trial
 from kvlane_tools.bench.target.results import Limit, Work, limit_of
 from kvlane_tools.command_line.main import main
@@ -23,9 +26,11 @@ from tests.support.agent_process import AgentProcess
 from tests.support.backup.backups import blocks_of, disks, keys_of
 from tests.support.cluster import clusters
 from tests.support.conversations.chats import host
+from tests.support.networks.network_layouts import new_lab
 from tests.support.offload.pipelines import AES, KeyPlace
 from tests.support.waiting import wait_until
 
+BENCH = sys.executable, "-m", main.callback.__module__, "bench"
 SIZES = "--block-bytes=16KiB", "--block-bytes=256KiB"
 OF_USERS = "lookup", "hit_ratio", "miss_cause", "saved_tokens", "duration", "stored_bytes_total"
 
@@ -148,6 +153,20 @@ def test_a_run_under_a_policy_needs_an_administrator_with_the_namespace(tmp_path
 
 
 @pytest.mark.slow
+def test_a_trusted_host_behind_a_slow_hop_is_told_of_the_wire(tmp_path):
+    with new_lab() as lab, ExitStack() as undo:
+        server, host = lab.servers[0], lab.host
+        for port in server.router_interface, host.router_interface:
+            lab.router.run(f"tc qdisc add dev {port} root tbf rate 100mbit burst 70kb limit 1mb")
+        options = f"--listen={server.ipv4}:{AGENT_PORT}", f"--trust={host.ipv4}", "--capacity=32MiB"
+        undo.enter_context(closing(launch_agent(server, "agent", *options))).wait_ready()
+        host.run(shlex.join([*BENCH, f"--target={server.ipv4}:{AGENT_PORT}", SIZES[1]]))
+    (path,) = tmp_path.glob("kvlane-bench-*.json")
+    rows = json.loads(path.read_text())["rows"]
+    assert {rate["limit"] for row in rows for rate in row["rates"]} == {Limit.WIRE}
+
+
+@pytest.mark.slow
 def test_a_run_in_a_cluster_notes_no_deletion_and_leaves_no_block(tmp_path):
     with clusters.cluster_of(0, clusters.shared(copies=2)) as cluster:
         nodes = [cluster.add(*clusters.files_in(tmp_path / each)) for each in "ab"]
@@ -161,8 +180,7 @@ def test_a_run_in_a_cluster_notes_no_deletion_and_leaves_no_block(tmp_path):
 @pytest.mark.parametrize("ending", [signal.SIGINT, signal.SIGKILL])
 def test_an_interrupted_run_leaves_no_block_and_no_session(tmp_path, ending):
     with AgentProcess("--capacity=64MiB") as agent:
-        command = sys.executable, "-c", f"from {main.callback.__module__} import main; main()"
-        words = *command, "bench", f"--target={agent.control}"
+        words = *BENCH, f"--target={agent.control}"
         with subprocess.Popen(words, stderr=subprocess.PIPE, text=True) as running:
             wait_until(lambda: (now := stats(agent)).sessions > 1 and now.store.blocks)
             running.send_signal(ending)
@@ -173,18 +191,25 @@ def test_an_interrupted_run_leaves_no_block_and_no_session(tmp_path, ending):
 
 
 @pytest.mark.slow
-def test_an_agent_that_stops_during_a_run_keeps_none_of_its_blocks(tmp_path):
+@pytest.mark.parametrize("crashes", [False, True])
+def test_an_agent_that_ends_during_a_run_keeps_none_of_its_blocks(tmp_path, crashes):
     options = "--capacity=32MiB", *disks(tmp_path / "disks")
     with AgentProcess(*options) as agent, closing(ControlClient(agent.control, 60_000)) as control:
-        namespace = next(held := control.hold_bench("")).namespace
+        namespace = next(held := control.hold_bench("bank")).namespace
         with pytest.raises(CapacityError, match="another benchmark"):
             next(control.hold_bench("shop"))
         with host(agent, namespace) as dpu:
             assert dpu.store(keys_of(range(9)), blocks_of(range(9))).ok.all()
-        assert agent.end()[0] == 0
+        if crashes:
+            control.step_bench(BENCH_MOVE_TO_SSD, 1)
+        with host(agent, "shop") as dpu:  # this syncs the files
+            assert dpu.store([bytes(32)], [b"kept"], persistent=True).ok.all()
+        if crashes:
+            agent.process.kill()
+        agent.end()
         held.close()
     with AgentProcess(*options) as agent:
-        assert not stats(agent).device_counters["nvme_blocks"]
+        assert stats(agent).device_counters["nvme_blocks"] == 1
 
 
 @pytest.mark.slow
@@ -202,20 +227,19 @@ def test_a_changed_block_fails_the_verification(pipeline):
 
 
 @pytest.mark.parametrize(
-    ("uses", "work", "has_wire", "limit"),
+    ("uses", "awaited", "limit"),
     [
-        ({Limit.HOST: 0.95, Limit.AGENT: 0.8}, Work.STORE, True, Limit.HOST),
-        ({Limit.HOST: 0.3, Limit.AGENT: 0.9}, Work.FROM_SSD, True, Limit.AGENT),
-        ({Limit.HOST: 0.3, Limit.AGENT: 0.4}, Work.FROM_SSD, True, Limit.SSD),
-        ({Limit.HOST: 0.3, Limit.AGENT: 0.4}, Work.STORE, True, Limit.WIRE),
-        ({Limit.HOST: 0.3, Limit.AGENT: 0.4}, Work.STORE, False, Limit.AGENT),
-        ({Limit.AGENT: 1, Limit.WIRE: 0.93}, Work.FROM_SSD, True, Limit.WIRE),
-        ({Limit.AGENT: 0.9, Limit.WIRE: 2.5}, Work.STORE, True, Limit.AGENT),
-        ({Limit.AGENT: 0.1, Limit.QUOTA: 1.3}, Work.STORE, True, Limit.QUOTA),
+        ({Limit.HOST: 0.95, Limit.AGENT: 0.8}, Limit.WIRE, Limit.HOST),
+        ({Limit.HOST: 0.3, Limit.AGENT: 0.9}, Limit.SSD, Limit.AGENT),
+        ({Limit.HOST: 0.3, Limit.AGENT: 0.4}, Limit.SSD, Limit.SSD),
+        ({Limit.HOST: 0.3, Limit.AGENT: 0.4}, None, Limit.AGENT),
+        ({Limit.AGENT: 1, Limit.WIRE: 0.93}, Limit.SSD, Limit.WIRE),
+        ({Limit.AGENT: 0.9, Limit.WIRE: 2.5}, Limit.WIRE, Limit.AGENT),
+        ({Limit.AGENT: 0.1, Limit.QUOTA: 1.3}, Limit.WIRE, Limit.QUOTA),
     ],
 )
-def test_the_limit_is_the_saturated_part_or_that_for_which_all_wait(uses, work, has_wire, limit):
-    assert limit_of(uses, work, has_wire=has_wire) == limit
+def test_the_limit_is_the_saturated_part_or_that_for_which_all_wait(uses, awaited, limit):
+    assert limit_of(uses, awaited) == limit
 
 
 @pytest.mark.parametrize(

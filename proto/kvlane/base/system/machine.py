@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from kvlane.base.system.processors import text_of
+from kvlane.base.system.processors import text_of, usable_processors
 
 _IBVERBS = "libibverbs.so.1.*.*"
 """Its name ends with the ABI's version and then rdma-core's."""
@@ -43,6 +43,7 @@ def machine_facts(root: Path = Path("/")) -> dict[str, Any]:
     }
     return {
         "processor": processor_model(),
+        "processors": usable_processors(),
         "linux": platform.release(),
         "page_bytes": mmap.PAGESIZE,
         "rdma_core": sorted({each.name.split(".", 4)[-1] for each in libraries}),

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dkvlane/control/v1/bench.proto\x12\x11kvlane.control.v1\"\"\n\x10HoldBenchRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\"}\n\x11HoldBenchResponse\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0f\n\x07machine\x18\x02 \x01(\t\x12\x12\n\nprocessors\x18\x03 \x01(\r\x12\x1c\n\x0flink_mbit_per_s\x18\x04 \x01(\rH\x00\x88\x01\x01\x42\x12\n\x10_link_mbit_per_s\"S\n\x10StepBenchRequest\x12*\n\x04move\x18\x01 \x01(\x0e\x32\x1c.kvlane.control.v1.BenchMove\x12\x13\n\x0b\x62lock_bytes\x18\x02 \x01(\r\"9\n\x08TierRoom\x12\x17\n\x0f\x63\x61pacity_blocks\x18\x01 \x01(\x04\x12\x14\n\x0cspare_blocks\x18\x02 \x01(\x04\"\xdc\x01\n\x11StepBenchResponse\x12+\n\x06memory\x18\x01 \x01(\x0b\x32\x1b.kvlane.control.v1.TierRoom\x12(\n\x03ssd\x18\x02 \x01(\x0b\x32\x1b.kvlane.control.v1.TierRoom\x12\x41\n\x07work_ns\x18\x03 \x03(\x0b\x32\x30.kvlane.control.v1.StepBenchResponse.WorkNsEntry\x1a-\n\x0bWorkNsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01*S\n\tBenchMove\x12\x1a\n\x16\x42\x45NCH_MOVE_UNSPECIFIED\x10\x00\x12\x15\n\x11\x42\x45NCH_MOVE_TO_SSD\x10\x01\x12\x13\n\x0f\x42\x45NCH_MOVE_AWAY\x10\x02\x32\xc0\x01\n\x0c\x42\x65nchService\x12X\n\tHoldBench\x12#.kvlane.control.v1.HoldBenchRequest\x1a$.kvlane.control.v1.HoldBenchResponse0\x01\x12V\n\tStepBench\x12#.kvlane.control.v1.StepBenchRequest\x1a$.kvlane.control.v1.StepBenchResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dkvlane/control/v1/bench.proto\x12\x11kvlane.control.v1\"\"\n\x10HoldBenchRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\"P\n\x11HoldBenchResponse\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0f\n\x07machine\x18\x02 \x01(\t\x12\x17\n\x0flink_mbit_per_s\x18\x03 \x01(\r\"S\n\x10StepBenchRequest\x12*\n\x04move\x18\x01 \x01(\x0e\x32\x1c.kvlane.control.v1.BenchMove\x12\x13\n\x0b\x62lock_bytes\x18\x02 \x01(\r\"9\n\x08TierRoom\x12\x17\n\x0f\x63\x61pacity_blocks\x18\x01 \x01(\x04\x12\x14\n\x0cspare_blocks\x18\x02 \x01(\x04\"\xdc\x01\n\x11StepBenchResponse\x12+\n\x06memory\x18\x01 \x01(\x0b\x32\x1b.kvlane.control.v1.TierRoom\x12(\n\x03ssd\x18\x02 \x01(\x0b\x32\x1b.kvlane.control.v1.TierRoom\x12\x41\n\x07work_ns\x18\x03 \x03(\x0b\x32\x30.kvlane.control.v1.StepBenchResponse.WorkNsEntry\x1a-\n\x0bWorkNsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01*S\n\tBenchMove\x12\x1a\n\x16\x42\x45NCH_MOVE_UNSPECIFIED\x10\x00\x12\x15\n\x11\x42\x45NCH_MOVE_TO_SSD\x10\x01\x12\x13\n\x0f\x42\x45NCH_MOVE_AWAY\x10\x02\x32\xc0\x01\n\x0c\x42\x65nchService\x12X\n\tHoldBench\x12#.kvlane.control.v1.HoldBenchRequest\x1a$.kvlane.control.v1.HoldBenchResponse0\x01\x12V\n\tStepBench\x12#.kvlane.control.v1.StepBenchRequest\x1a$.kvlane.control.v1.StepBenchResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,20 +33,20 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_STEPBENCHRESPONSE_WORKNSENTRY']._loaded_options = None
   _globals['_STEPBENCHRESPONSE_WORKNSENTRY']._serialized_options = b'8\001'
-  _globals['_BENCHMOVE']._serialized_start=582
-  _globals['_BENCHMOVE']._serialized_end=665
+  _globals['_BENCHMOVE']._serialized_start=537
+  _globals['_BENCHMOVE']._serialized_end=620
   _globals['_HOLDBENCHREQUEST']._serialized_start=52
   _globals['_HOLDBENCHREQUEST']._serialized_end=86
   _globals['_HOLDBENCHRESPONSE']._serialized_start=88
-  _globals['_HOLDBENCHRESPONSE']._serialized_end=213
-  _globals['_STEPBENCHREQUEST']._serialized_start=215
-  _globals['_STEPBENCHREQUEST']._serialized_end=298
-  _globals['_TIERROOM']._serialized_start=300
-  _globals['_TIERROOM']._serialized_end=357
-  _globals['_STEPBENCHRESPONSE']._serialized_start=360
-  _globals['_STEPBENCHRESPONSE']._serialized_end=580
-  _globals['_STEPBENCHRESPONSE_WORKNSENTRY']._serialized_start=535
-  _globals['_STEPBENCHRESPONSE_WORKNSENTRY']._serialized_end=580
-  _globals['_BENCHSERVICE']._serialized_start=668
-  _globals['_BENCHSERVICE']._serialized_end=860
+  _globals['_HOLDBENCHRESPONSE']._serialized_end=168
+  _globals['_STEPBENCHREQUEST']._serialized_start=170
+  _globals['_STEPBENCHREQUEST']._serialized_end=253
+  _globals['_TIERROOM']._serialized_start=255
+  _globals['_TIERROOM']._serialized_end=312
+  _globals['_STEPBENCHRESPONSE']._serialized_start=315
+  _globals['_STEPBENCHRESPONSE']._serialized_end=535
+  _globals['_STEPBENCHRESPONSE_WORKNSENTRY']._serialized_start=490
+  _globals['_STEPBENCHRESPONSE_WORKNSENTRY']._serialized_end=535
+  _globals['_BENCHSERVICE']._serialized_start=623
+  _globals['_BENCHSERVICE']._serialized_end=815
 # @@protoc_insertion_point(module_scope)

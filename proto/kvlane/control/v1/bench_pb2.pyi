@@ -23,16 +23,14 @@ class HoldBenchRequest(_message.Message):
     def __init__(self, tenant: _Optional[str] = ...) -> None: ...
 
 class HoldBenchResponse(_message.Message):
-    __slots__ = ("namespace", "machine", "processors", "link_mbit_per_s")
+    __slots__ = ("namespace", "machine", "link_mbit_per_s")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     MACHINE_FIELD_NUMBER: _ClassVar[int]
-    PROCESSORS_FIELD_NUMBER: _ClassVar[int]
     LINK_MBIT_PER_S_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     machine: str
-    processors: int
     link_mbit_per_s: int
-    def __init__(self, namespace: _Optional[str] = ..., machine: _Optional[str] = ..., processors: _Optional[int] = ..., link_mbit_per_s: _Optional[int] = ...) -> None: ...
+    def __init__(self, namespace: _Optional[str] = ..., machine: _Optional[str] = ..., link_mbit_per_s: _Optional[int] = ...) -> None: ...
 
 class StepBenchRequest(_message.Message):
     __slots__ = ("move", "block_bytes")

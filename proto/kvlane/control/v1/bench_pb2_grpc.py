@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class BenchServiceStub(object):
-    """BenchService needs the permission administer.
+    """BenchService needs the permission administer if the agent has a policy.
     """
 
     def __init__(self, channel):
@@ -48,12 +48,12 @@ class BenchServiceStub(object):
 
 
 class BenchServiceServicer(object):
-    """BenchService needs the permission administer.
+    """BenchService needs the permission administer if the agent has a policy.
     """
 
     def HoldBench(self, request, context):
-        """HoldBench answers once, and keeps a benchmark open until the caller leaves. One is open at a
-        time. Its namespace's sessions count for no tenant, and its blocks are removed at the end.
+        """HoldBench answers once, and keeps a benchmark open until the caller leaves, for up to an hour.
+        One is open at a time. Its sessions count for no tenant, and its blocks are removed at the end.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -88,7 +88,7 @@ def add_BenchServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class BenchService(object):
-    """BenchService needs the permission administer.
+    """BenchService needs the permission administer if the agent has a policy.
     """
 
     @staticmethod

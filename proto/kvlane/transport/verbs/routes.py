@@ -72,7 +72,7 @@ def reach(own: PortAddress, peer: PortAddress) -> Reach:
 def link_mbit_per_s(peer: str) -> int | None:
     """Return the speed of the interface towards a host: 0 if unknown, None for a local one."""
     with suppress(OSError, ValueError), socket.socket(socket.AF_NETLINK, socket.SOCK_RAW) as linux:
-        route = _entry(linux, ip_address(socket.getaddrinfo(peer or "localhost", 0)[0][4][0]))
+        route = _entry(linux, ip_address(socket.getaddrinfo(peer, 0)[0][4][0]))
         if route.is_local:
             return None
         folder = Path("/sys/class/net", socket.if_indextoname(route.interface))

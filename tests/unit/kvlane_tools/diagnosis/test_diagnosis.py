@@ -251,6 +251,7 @@ def test_a_bundle_names_the_card_but_not_its_serial_number(tmp_path: Path, funct
     (tmp_path / "usr/lib/aarch64-linux-gnu/libibverbs.so.1.14.56.1").touch()
     assert machine_facts(tmp_path) == {
         "processor": ANY,
+        "processors": ANY,
         "linux": os.uname().release,
         "page_bytes": os.sysconf("SC_PAGE_SIZE"),
         "rdma_core": ["56.1"],
