@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Iterator
 
+import scapy.layers.vxlan  # noqa: F401 - it binds its ports
 from scapy.layers.inet import IP, UDP
 from scapy.layers.inet6 import IPv6
 from scapy.packet import Packet, Padding, Raw
@@ -17,7 +18,7 @@ from scapy.utils import rdpcap
 
 from emulator.scapy.capsules import layer_of_message
 from emulator.scapy.roce import BTH
-from emulator.wire.bth import PSN_BITS
+from emulator.wire.bth import PSN_BITS, Bth
 from emulator.wire.ip import UDP_HEADER_BYTES
 from emulator.wire.opcode import Opcode
 from emulator.wire.packet import MIN_PACKET_BYTES
@@ -45,12 +46,11 @@ def read_capture(path: str | os.PathLike[str], port: int = ROCE_V2_UDP_PORT) -> 
 
 
 def _with_our_layers(packet: Packet, port: int) -> Packet:
-    udp = packet.getlayer(UDP)
-    if udp is not None and udp.dport == port:
+    if (udp := packet.getlayer(UDP, dport=port)) is not None:
         data, trailer = udp.original[UDP_HEADER_BYTES : udp.len], udp.getlayer(Padding)
-        if len(data) >= MIN_PACKET_BYTES:
+        if len(data) >= Bth.NBYTES and udp.len >= UDP_HEADER_BYTES + MIN_PACKET_BYTES:
             udp.remove_payload()
-            udp.add_payload(BTH(data))
+            udp.add_payload(BTH(data, _underlayer=udp))
             if trailer is not None:
                 udp.add_payload(trailer)
     return packet
@@ -60,9 +60,11 @@ def capsules_of(packets: Iterable[Packet]) -> Iterator[Packet]:
     """Yield the capsules, also those that span packets. A retransmitted one comes again."""
     begun: dict[tuple[object, int], bytes] = {}
     for packet in packets:
-        if (base := packet.getlayer(BTH)) is None:
+        if (base := packet.getlayer(BTH)) is None or base.cut_bytes:
             continue
-        flow = (*(getattr(packet, name, None) for name in ("src", "dst", "sport")), base.dest_qp)
+        udp = base.underlayer
+        ip = udp and udp.underlayer
+        flow = ip and (ip.src, ip.dst, udp.sport), base.dest_qp
         if base.opcode in (Opcode.RC_SEND_FIRST, Opcode.RC_SEND_ONLY):
             begun[flow, base.psn] = b""
         elif base.opcode not in (Opcode.RC_SEND_MIDDLE, Opcode.RC_SEND_LAST):

@@ -13,6 +13,7 @@ from scapy.packet import Packet, Raw, bind_top_down
 from emulator.scapy.capsules import bytes_field, enum_field, layer_of_message
 from emulator.wire import aeth, atomic_eth, bth, deth, feth, imm, mad, reth
 from emulator.wire.icrc import icrc
+from emulator.wire.ip import UDP_HEADER_BYTES
 from emulator.wire.opcode import TRAITS, Opcode
 from emulator.wire.packet import ICRC_BYTES, emit_icrc, pad_count
 from kvlane.limits import ROCE_V2_UDP_PORT
@@ -56,11 +57,24 @@ class _TransportLayer(Packet):
         return layer_of_message(payload) if base.opcode == Opcode.RC_SEND_ONLY else Raw
 
 
+class _CutField(Field[Any, Any]):
+    """The bytes that a capture lacks by UDP's length. Such a packet has no ICRC."""
+
+    def getfield(self, pkt: Packet, s: bytes) -> tuple[bytes, int]:
+        udp = pkt.underlayer
+        told_bytes = (udp.len or 0) if isinstance(udp, UDP) else 0
+        return s, max(told_bytes - UDP_HEADER_BYTES - bth.Bth.NBYTES - len(s), 0)
+
+    def addfield(self, _pkt: Packet, s: bytes, _val: int) -> bytes:
+        return s
+
+
 class _IcrcField(XLEIntField):
     """The last bytes of the packet; ``BTH.post_build`` appends them."""
 
-    def getfield(self, _pkt: Packet, s: bytes) -> tuple[bytes, int]:
-        return s[:-ICRC_BYTES], self.struct.unpack(s[-ICRC_BYTES:])[0]
+    def getfield(self, pkt: Packet, s: bytes) -> tuple[bytes, int | None]:
+        end = len(s) + pkt.cut_bytes - ICRC_BYTES
+        return s[:end], None if pkt.cut_bytes else self.struct.unpack(s[end:])[0]
 
     def addfield(self, _pkt: Packet, s: bytes, _val: int | None) -> bytes:
         return s
@@ -70,7 +84,7 @@ class _PadField(Field[Any, Any]):
     """The bytes before the ICRC; ``None`` stands for ``pad_count`` zeros."""
 
     def getfield(self, pkt: Packet, s: bytes) -> tuple[bytes, bytes | None]:
-        end = max(0, len(s) - pkt.pad_count)
+        end = max(0, len(s) - pkt.pad_count + max(pkt.cut_bytes - ICRC_BYTES, 0))
         return s[:end], None if s[end:] == bytes(pkt.pad_count) else s[end:]
 
     def addfield(self, _pkt: Packet, s: bytes, _val: bytes | None) -> bytes:
@@ -94,6 +108,7 @@ class BTH(_TransportLayer):
         BitField("ack_request", 0, 1),
         BitField("reserved_65", 0, 7),
         BitField("psn", 0, bth.PSN_BITS),
+        _CutField("cut_bytes", 0),
         _IcrcField("icrc", None),
         _PadField("pad", None),
     ]
@@ -105,6 +120,8 @@ class BTH(_TransportLayer):
 
     def post_build(self, pkt: bytes, pay: bytes) -> bytes:
         """Append pad and ICRC. The ICRC is 0 if there are no IP and UDP layers below."""
+        if self.cut_bytes:
+            return pkt + pay + bytes(self.pad or b"")
         header, count = bytearray(pkt), self.pad_count
         if count is None:
             count = pad_count(len(pay))
@@ -112,8 +129,10 @@ class BTH(_TransportLayer):
         body = bytes(header) + pay + (bytes(count) if self.pad is None else bytes(self.pad))
         return body + emit_icrc((self._icrc_of(body) or 0) if self.icrc is None else self.icrc)
 
-    def has_valid_icrc(self) -> bool:
-        """Return whether the ICRC fits the packet and its IP and UDP layers."""
+    def has_valid_icrc(self) -> bool | None:
+        """Return whether the ICRC fits the packet and its IP and UDP layers; None if it is cut."""
+        if self.cut_bytes:
+            return None
         data = self.do_build()
         return self._icrc_of(data[:-ICRC_BYTES]) == int.from_bytes(data[-ICRC_BYTES:], "little")
 

@@ -14,6 +14,7 @@ from scapy.contrib import roce as theirs
 from scapy.layers.inet import IP, UDP
 from scapy.layers.inet6 import IPv6
 from scapy.layers.l2 import Ether
+from scapy.layers.vxlan import VXLAN
 from scapy.utils import wrpcap
 
 from emulator import scapy as ours
@@ -152,3 +153,23 @@ def test_a_nic_obeys_a_crafted_write_unless_its_icrc_is_wrong() -> None:
         assert memory.tobytes() == b"hello"
         answer = BTH(peer.recv(100))
     assert (answer.opcode, answer.dest_qp, answer[AETH].msn) == (Opcode.RC_ACKNOWLEDGE, 9, 1)
+
+
+@pytest.mark.parametrize("is_tunnelled", [False, True])
+def test_a_capture_of_any_snap_length_keeps_its_bytes_and_whole_headers(tmp_path, is_tunnelled):
+    write = BTH(opcode="RC_RDMA_WRITE_ONLY", psn=9) / RETH(rkey=7, dma_length=21) / (b"k" * 21)
+    ends = {"src": "02:00:00:00:00:01", "dst": "02:00:00:00:00:02"}
+    frame = Ether(**ends) / OVER_IPV4 / UDP() / write
+    if is_tunnelled:
+        frame = Ether(**ends) / OVER_IPV4 / UDP(dport=4789) / VXLAN() / frame
+    data = bytes(frame)
+    start = len(data) - len(bytes(write))
+    cuts = [data[:length] for length in range(start + 12, len(data) + 1)]
+    wrpcap(str(path := tmp_path / "cut.pcap"), cuts, linktype=1)
+    for cut, packet in zip(cuts, ours.read_capture(path), strict=True):
+        base = packet[BTH]
+        assert (base.psn, base.cut_bytes) == (9, len(data) - len(cut))
+        assert base.has_valid_icrc() is (True if cut == data else None)
+        assert bytes(packet.copy()) == cut
+        assert (RETH in packet) == (len(cut) >= start + 28)
+        assert RETH not in packet or bytes(packet[RETH].payload) == cut[start + 28 :][:21]
