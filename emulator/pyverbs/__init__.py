@@ -8,5 +8,6 @@ are those of pyverbs; what has no meaning in software raises ``PyverbsRDMAError`
 """
 
 from emulator.pyverbs.loader import devices, findings
+from emulator.pyverbs.loader import renamed_module as __getattr__  # noqa: F401
 
 __all__ = ["devices", "findings"]

@@ -32,6 +32,6 @@ if TYPE_CHECKING:
 
 
 else:
-    __all__ = sorted(name for name in globals() if name.startswith("ibv_"))
-    for _name in __all__:
+    for _name in [name for name in globals() if name.startswith("ibv_")]:
         globals().update(globals()[_name].__members__)
+    __all__ = sorted(name for name in globals() if name.lower().startswith("ibv_"))

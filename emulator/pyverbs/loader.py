@@ -29,6 +29,13 @@ _RENAMED = {
 """Module names of older pyverbs releases, such as Debian 12's."""
 
 
+def renamed_module(name: str) -> ModuleType:
+    """Serve ``from pyverbs import enums``, for which Python asks the package and no finder."""
+    if (own_name := _RENAMED.get(f"{_FOREIGN}.{name}")) is None:
+        raise AttributeError(f"module {_FOREIGN!r} has no attribute {name!r}")
+    return importlib.import_module(own_name)
+
+
 class _AliasLoader(Loader):
     """Loads a module of this package under another name."""
 

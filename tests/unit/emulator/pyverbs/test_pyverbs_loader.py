@@ -49,6 +49,24 @@ def test_constants_have_the_names_of_older_releases_too(older: str, newer: str) 
     assert ce.RDMA_PS_TCP == 0x106
 
 
+@pytest.mark.parametrize(
+    "line",
+    [
+        "from pyverbs import enums; value = enums.IBV_QPT_RC",
+        "from pyverbs import cm_enums; value = cm_enums.RDMA_PS_IPOIB",
+        "from pyverbs import libibverbs_enums; value = libibverbs_enums.IBV_QPT_RC",
+        "import pyverbs.enums; value = pyverbs.enums.IBV_QPT_RC",
+        "from pyverbs.enums import *; value = IBV_ACCESS_REMOTE_WRITE",
+        "from pyverbs.cm_enums import *; value = RDMA_PS_IPOIB",
+        "from pyverbs.libibverbs_enums import *; value = ibv_qp_type(IBV_LINK_LAYER_ETHERNET)",
+    ],
+)
+def test_constants_come_by_every_form_of_import(line: str) -> None:
+    with emulator.pyverbs.devices(1):
+        exec(line, names := {})
+    assert names["value"] == 2
+
+
 def test_a_module_keeps_its_own_name_and_spec() -> None:
     with import_hook():
         importlib.import_module("pyverbs.device")
