@@ -17,6 +17,11 @@ _KEEP = "free it after the last completion and ibv_dereg_mr"
 
 def race(engine: RoceEngine, qp: Any, mistake: Mistake, step: Step, detail: int) -> Reason:
     """Explain a mistake. The post of a peer's request is left to the caller."""
+    if mistake == Mistake.CHANGED_TARGET:
+        name = "receive" if step == Step.RECEIVE else "READ or atomic"
+        cause = f"the target of a {name} was changed after its payload had come, before its poll"
+        remedy = "change it only before the post, or after the completion"
+        return Reason("changed_buffer", cause, remedy, (Act("posted", detail),))
     subject, acts = _request_of(engine, qp, step)
     if mistake == Mistake.CHANGED:
         cause = f"the buffer of a {subject} was changed after the post, before the NIC had read it"

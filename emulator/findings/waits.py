@@ -130,10 +130,10 @@ class Waits:
         return f"{sender}, which has no send outstanding", remedy
 
 
-def unacknowledged_events(count: int, origin: int) -> Reason:
-    """Explain a destroying call that waits for acknowledgements."""
-    cause = f"a destruction waits for the acknowledgement of {count} events"
-    remedy = "pass each event to ibv_ack_cq_events or ibv_ack_async_event"
+def unacknowledged_events(count: int, origin: int, acknowledging: str) -> Reason:
+    """Explain a call that waits until events have passed an ``acknowledging`` function."""
+    cause = f"a call waits for the acknowledgement of {count} events"
+    remedy = f"pass each event to {acknowledging} first"
     return Reason(WAIT, cause, remedy, (Act("called", origin),))
 
 

@@ -12,10 +12,11 @@ from emulator.cm.events import rdma_cm_event_type
 from emulator.cm.terms import MAX_ACK_TIMEOUT_CODE
 from emulator.devices.event_queue import EventQueue
 from emulator.devices.fabric import RdmaDevice
+from emulator.findings.waits import unacknowledged_events
 from emulator.ibverbs import cm_words, qp_words
 from emulator.ibverbs.cm_endpoint import ProgramEndpoint
 from emulator.ibverbs.port import ProgramPort
-from emulator.ibverbs.requests import Reply
+from emulator.ibverbs.requests import ORIGIN, Reply
 from emulator.wire.errors import WireError
 from emulator.wire.ip_cm import IpAddress, PortSpace
 from kvlane.errors import ConfigError, VerbsError
@@ -130,6 +131,11 @@ class CmSession:
         if handle not in self._ids:
             raise OSError(errno.EBADF, f"the ID {_NOT_OURS}")
         self._ids.pop(handle).close()
+
+    def on_explain_unacknowledged(self, count: int) -> None:
+        """Add the note for an ID whose destruction or migration waits."""
+        note = unacknowledged_events(count, ORIGIN.get(), "rdma_ack_cm_event")
+        self._devices[0].watch.findings.add(note)
 
     def on_set_option(self, handle: int, name: int, value: int) -> None:
         """Set an option of an ID."""

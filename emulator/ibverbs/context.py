@@ -162,7 +162,10 @@ class ProgramContext:
 
     def on_explain_unacknowledged(self, count: int) -> None:
         """Add the note for a destruction that waits."""
-        self._findings.add(unacknowledged_events(count, ORIGIN.get()), self._port.device.name)
+        note = unacknowledged_events(
+            count, ORIGIN.get(), "ibv_ack_cq_events or ibv_ack_async_event"
+        )
+        self._findings.add(note, self._port.device.name)
 
     def _end_watch(self, engine: RoceEngine) -> None:
         """Explain the waits of a program that has ended without ``exit`` or a close."""

@@ -161,7 +161,8 @@ class ProgramPort(Port):
             if self.engines is not None:
                 self.engines.finish_writes_with(bridge.address, payload.FINISH_WRITES.address)
             if self.config.sanitize:
-                below = MemoryCalls(*memory, payload.FINISH_WRITES.address)
+                has_fault = bridge.address + layout.offset_of(state.BRIDGE, "has_fault")
+                below = MemoryCalls(*memory, payload.FINISH_WRITES.address, has_fault)
                 self.sanitizer = self.device.watch.sanitize(engine, below)
                 record.obey, bridge.page["sanitizes"] = self.sanitizer.obey_address, 1
         self.nic.keep_events()

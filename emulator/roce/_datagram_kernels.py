@@ -9,7 +9,7 @@ from emulator.roce._completion_kernels import (
     wake_solicited,
 )
 from emulator.roce._emit_kernels import DETH_BYTES, IMM_BYTES
-from emulator.roce._memory_kernels import REQUEST, scatter, sges_allowed, tell_step
+from emulator.roce._memory_kernels import REQUEST, scatter, tell_step
 from emulator.roce._message_kernels import receive_domain, take_receive
 from emulator.roce.state import Failure, Nic, Qp, Step, counters_at, rqe_at
 from emulator.wire._byte_kernels import get_be, put_be
@@ -18,7 +18,7 @@ from emulator.wire.opcode import Opcode
 from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import bytes_at
 from kvlane.kernels.native.records import Address
-from kvlane.transport.verbs.enums import AccessFlags, WcFlags, WcOpcode, WcStatus
+from kvlane.transport.verbs.enums import WcFlags, WcOpcode, WcStatus
 
 GRH_BYTES = 40
 """Room for the network header at the head of every UD receive (IBTA 1.7 section 11.4.1.2)."""
@@ -84,12 +84,9 @@ def on_datagram(
         payload += IMM_BYTES
     header = nic.scratch + GRH_OFFSET
     put_network_header(frame, header)
-    is_allowed = sges_allowed(nic, pd, rqe, AccessFlags.LOCAL_WRITE.value)
-    if is_allowed:
-        tell_step(nic, Step.RECEIVE.value, qp.qpn, 0)
+    tell_step(nic, Step.RECEIVE.value, qp.qpn, 0)
     if not (
-        is_allowed
-        and scatter(nic, qp, pd, rqe, (0, GRH_BYTES, length == 0), header, REQUEST)
+        scatter(nic, qp, pd, rqe, (0, GRH_BYTES, length == 0), header, REQUEST)
         and scatter(nic, qp, pd, rqe, (GRH_BYTES, length, True), payload, REQUEST)
     ):
         tell_failure(nic, Failure.DATAGRAM.value, qp, 0)

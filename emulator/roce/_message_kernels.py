@@ -19,7 +19,6 @@ from emulator.roce._memory_kernels import (
     invalidate_window,
     peer_may_use,
     scatter,
-    sges_allowed,
     tell_step,
 )
 from emulator.roce._mkey_kernels import begin_use, is_mkey, use_mkey
@@ -133,16 +132,16 @@ def _receive_fault(nic: Nic, qp: Qp, psn: int, status: int, syndrome: int) -> No
 def _take_send(
     nic: Nic, qp: Qp, psn: int, first: bool, last: bool, payload: Address[bytes], length: int
 ) -> bool:
-    """Scatter one packet of a SEND into its receive; False when it was refused."""
+    """Scatter one packet of a SEND into its receive; False when it was refused.
+
+    Like soft-RoCE, this tests the receive only where bytes land.
+    """
     pd = receive_domain(nic, qp)
     if first:
         if not take_receive(nic, qp):
             _not_ready(nic, qp, psn)
             return False
         qp.recv_offset = 0
-        if not sges_allowed(nic, pd, rqe_at(qp.inbox, 0), AccessFlags.LOCAL_WRITE.value):
-            _receive_fault(nic, qp, psn, WcStatus.LOC_PROT_ERR.value, NAK_OPERATION)
-            return False
     check(qp.inbox_full != 0)
     rqe = rqe_at(qp.inbox, 0)
     if qp.recv_offset + length > rqe.length:

@@ -1,5 +1,9 @@
 """Late writes: payload reaches memory as late as the verbs allow, so that an early read is wrong.
 
+Until its poll, a target has **spoilt** bytes, which are neither the old nor the new ones. So a
+program that counts on the old ones is wrong too, and one that changes them is found. Bytes that the
+payload does not change stay, since benchmarks send from the buffer into which they receive.
+
 The NIC's own reads and writes see all earlier bytes, because they land those first.
 """
 
@@ -14,13 +18,14 @@ from emulator.sanitizer.state import (
     STAGE_BYTES,
     UNPOLLED_NS,
     LateWrite,
+    Mistake,
     Sanitizer,
     late_write_at,
     sanitizer_at,
 )
 from kvlane.kernels.jit import check, kernel, shared_kernel
 from kvlane.kernels.native.calls import call, exported
-from kvlane.kernels.native.rawmem import copy
+from kvlane.kernels.native.rawmem import bytes_at, copy, words_at
 from kvlane.kernels.native.records import NULL, Address
 from kvlane.transport.verbs.enums import AccessFlags
 
@@ -28,6 +33,7 @@ ANY_QP = -1
 _EARLY_BYTES = 64
 """The end of a WRITE, which overtakes its body where the order is relaxed: one cache line."""
 _PIECE_BYTES = 64 << 10
+_SPOILING_BITS, _OTHER_SPOILING_BITS = 0xA5, 0x5A
 _ENTRY_BYTES = LATE_WRITE.itemsize
 
 
@@ -53,6 +59,49 @@ def _put(sanitizer: Sanitizer, target: int, source: Address[bytes], nbytes: int)
 
 
 @kernel
+def readable(sanitizer: Sanitizer, source: int, nbytes: int, left: int) -> Address[bytes]:
+    """Return where this process can read a program's bytes, without landing any."""
+    if sanitizer.memory == NULL:
+        return Address(source & ADDRESS_MASK)
+    return Address(call(sanitizer.read, sanitizer.memory, source, nbytes, left))
+
+
+@kernel
+def report_change(sanitizer: Sanitizer, mistake: int, step: int, qpn: int, detail: int) -> None:
+    """Report changed bytes, unless they could not be read."""
+    if sanitizer.has_fault == NULL or words_at(sanitizer.has_fault, 1)[0] == 0:
+        call(sanitizer.on_mistake, mistake, step, qpn, detail)
+
+
+@kernel
+def _spoil(sanitizer: Sanitizer, target: int, nbytes: int) -> None:
+    """Give a target the spoilt bytes for the payload at the end of the stage."""
+    offset = sanitizer.stage_used
+    old = bytes_at(readable(sanitizer, target, nbytes, 0), nbytes)
+    new = bytes_at(sanitizer.stage + offset, nbytes)
+    spoilt = bytes_at(sanitizer.spoilt + offset, nbytes)
+    for at in range(nbytes):
+        difference = old[at] ^ new[at]
+        bits = _OTHER_SPOILING_BITS if difference == _SPOILING_BITS else _SPOILING_BITS
+        spoilt[at] = new[at] ^ (bits if difference != 0 else 0)
+    _put(sanitizer, target, sanitizer.spoilt + offset, nbytes)
+
+
+@shared_kernel
+def _check_target(sanitizer: Sanitizer, late: LateWrite) -> None:
+    """Report a target that has lost its spoilt bytes."""
+    spoilt, differences = sanitizer.spoilt + (late.staged_at - sanitizer.stage), 0
+    for offset in range(0, late.length if late.step != Step.WRITE.value else 0, _PIECE_BYTES):
+        nbytes = min(_PIECE_BYTES, late.length - offset)
+        found = bytes_at(readable(sanitizer, late.target + offset, nbytes, 0), nbytes)
+        left = bytes_at(spoilt + offset, nbytes)
+        for at in range(nbytes):
+            differences += int(found[at] != left[at])
+    if differences != 0:
+        report_change(sanitizer, Mistake.CHANGED_TARGET.value, late.step, late.qpn, late.origin)
+
+
+@kernel
 def _remove(sanitizer: Sanitizer, late: LateWrite) -> None:
     late.length = 0
     nic = nic_at(sanitizer.nic, 0)
@@ -73,12 +122,18 @@ def _land(sanitizer: Sanitizer, late: LateWrite) -> None:
 
 
 @kernel
+def _check_and_land(sanitizer: Sanitizer, late: LateWrite) -> None:
+    _check_target(sanitizer, late)
+    _land(sanitizer, late)
+
+
+@kernel
 def land_steps(sanitizer: Sanitizer, step: int, qpn: int) -> None:
     """Land the payload of one kind of step, for a queue pair or for ``ANY_QP``."""
     for index in range(sanitizer.late_count):
         late = late_write_at(sanitizer.lates, index)
         if late.length != 0 and late.step == step and (qpn == ANY_QP or late.qpn == qpn):
-            _land(sanitizer, late)
+            _check_and_land(sanitizer, late)
 
 
 @kernel
@@ -107,7 +162,7 @@ def land_polled(sanitizer: Sanitizer) -> None:
         late = late_write_at(sanitizer.lates, index)
         has_queue = late.length != 0 and late.step != Step.WRITE.value
         if has_queue and cq_at(cqs, late.cq).head > late.cq_tail:
-            _land(sanitizer, late)
+            _check_and_land(sanitizer, late)
 
 
 @kernel
@@ -121,12 +176,21 @@ def land_due(sanitizer: Sanitizer) -> None:
         late = late_write_at(sanitizer.lates, index)
         if late.length != 0 and nic.now >= late.due:
             place_of(sanitizer, late.origin).is_unpolled = 1
-            _land(sanitizer, late)
+            _check_and_land(sanitizer, late)
+
+
+@kernel
+def _land_under(sanitizer: Sanitizer, start: int, nbytes: int) -> None:
+    """Land the payload for a range that the NIC is about to use."""
+    for index in range(sanitizer.late_count):
+        late = late_write_at(sanitizer.lates, index)
+        if overlap(late.target, late.length, start, nbytes):
+            _check_and_land(sanitizer, late)
 
 
 @kernel
 def settle_range(sanitizer: Sanitizer, start: int, nbytes: int, lands: bool) -> None:
-    """Land the payload for a range, or else forget it."""
+    """Land the payload for a range that its program may have given up, or else forget it."""
     for index in range(sanitizer.late_count):
         late = late_write_at(sanitizer.lates, index)
         if not overlap(late.target, late.length, start, nbytes):
@@ -195,7 +259,7 @@ def _entry_for(sanitizer: Sanitizer, target: int) -> LateWrite:
 def _write(address: Address[Sanitizer], target: int, source: Address[bytes], nbytes: int) -> int:
     sanitizer = sanitizer_at(address, 0)
     coming = late_write_at(sanitizer.coming, 0)
-    settle_range(sanitizer, target, nbytes, True)
+    _land_under(sanitizer, target, nbytes)
     if sanitizer.late_count == MAX_LATE_WRITES or sanitizer.stage_used + nbytes > STAGE_BYTES:
         _land_all(sanitizer)
         coming.length = 0
@@ -204,6 +268,8 @@ def _write(address: Address[Sanitizer], target: int, source: Address[bytes], nby
         coming.length -= late_bytes
         _entry_for(sanitizer, target).length += late_bytes
         copy(sanitizer.stage + sanitizer.stage_used, source, late_bytes)
+        if coming.step != Step.WRITE.value:
+            _spoil(sanitizer, target, late_bytes)
         sanitizer.stage_used += late_bytes
     if late_bytes < nbytes:
         _put(sanitizer, target + late_bytes, source + late_bytes, nbytes - late_bytes)
@@ -212,10 +278,8 @@ def _write(address: Address[Sanitizer], target: int, source: Address[bytes], nby
 
 def _read(address: Address[Sanitizer], source: int, nbytes: int, left: int) -> int:
     sanitizer = sanitizer_at(address, 0)
-    settle_range(sanitizer, source, nbytes + max(left, 0), True)
-    if sanitizer.memory == NULL:
-        return source & ADDRESS_MASK
-    return int(call(sanitizer.read, sanitizer.memory, source, nbytes, left))
+    _land_under(sanitizer, source, nbytes + max(left, 0))
+    return int(readable(sanitizer, source, nbytes, left))
 
 
 FOREIGN_READ = exported(_read)

@@ -11,7 +11,7 @@ from emulator.roce._memory_kernels import WORD_BYTES
 from emulator.roce._mkey_kernels import is_mkey
 from emulator.roce.state import ADDRESS_MASK, OWNER_SHIFT, Nic, Qp, Step, Wqe, cq_at, nic_at, wqe_at
 from emulator.sanitizer._delay_kernels import place_of, spend_delay
-from emulator.sanitizer._late_kernels import land_steps, overlap, qp_of
+from emulator.sanitizer._late_kernels import land_steps, overlap, qp_of, readable, report_change
 from emulator.sanitizer._piece_kernels import list_pieces
 from emulator.sanitizer.state import (
     EXEMPT_BYTES,
@@ -88,10 +88,7 @@ def _sum_pieces(sanitizer: Sanitizer, count: int) -> int:
         start, left = int(piece.start), int(piece.length)
         while left > 0:
             nbytes = min(left, _SUM_PIECE_BYTES - filled)
-            source = start & ADDRESS_MASK
-            if sanitizer.memory != NULL:
-                source = call(sanitizer.read, sanitizer.memory, start, nbytes, left - nbytes)
-            copy(gathered + filled, Address(source), nbytes)
+            copy(gathered + filled, readable(sanitizer, start, nbytes, left - nbytes), nbytes)
             start, left, filled = start + nbytes, left - nbytes, filled + nbytes
             if filled == _SUM_PIECE_BYTES:
                 plain, weighted = _add_to_sums(plain, weighted, gathered, filled)
@@ -284,7 +281,7 @@ def check_post(sanitizer: Sanitizer, qp: Qp) -> None:
 @kernel
 def _report_change(sanitizer: Sanitizer, qp: Qp, wqe: Wqe) -> None:
     wqe.posted_sum = 0
-    call(sanitizer.on_mistake, Mistake.CHANGED.value, Step.GATHER.value, qp.qpn, qp.release_origin)
+    report_change(sanitizer, Mistake.CHANGED.value, Step.GATHER.value, qp.qpn, qp.release_origin)
 
 
 @kernel

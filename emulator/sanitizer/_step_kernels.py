@@ -55,9 +55,13 @@ def _check_region(sanitizer: Sanitizer, step: int, qp: Qp, key: int) -> None:
 
 @kernel
 def _check_elements(sanitizer: Sanitizer, step: int, qp: Qp, request: Wqe | Rqe) -> None:
+    """An element that no byte reaches may have any key."""
+    nic = nic_at(sanitizer.nic, 0)
     for index in range(request.num_sge):
-        if request.sge_length[index] > 0:
-            _check_region(sanitizer, step, qp, request.sge_lkey[index])
+        key = request.sge_lkey[index]
+        is_known = mr_at(nic.mrs, ((key >> 8) & nic.key_index_mask) % nic.mr_capacity).key == key
+        if request.sge_length[index] > 0 and is_known:
+            _check_region(sanitizer, step, qp, key)
 
 
 @kernel

@@ -27,6 +27,7 @@ class MemoryCalls(NamedTuple):
     read: Address[Function] = NULL
     write: Address[Function] = NULL
     finish_writes: Address[Function] = NULL
+    has_fault: Address[int] = NULL
 
 
 class NicSanitizer:
@@ -44,6 +45,7 @@ class NicSanitizer:
             "lates": new_records(state.LATE_WRITE, state.MAX_LATE_WRITES),
             "coming": new_records(state.LATE_WRITE, 1),
             "stage": np.zeros(state.STAGE_BYTES, np.uint8),
+            "spoilt": np.zeros(state.STAGE_BYTES, np.uint8),
         }
         self._records = new_records(state.SANITIZER, 1)
         self._record = self._records[0]

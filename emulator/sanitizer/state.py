@@ -41,6 +41,8 @@ class Mistake(IntEnum):
     """A send changes the source of a READ without a fence, with the origin of that."""
     FREED = 3
     """A region in use, with its key."""
+    CHANGED_TARGET = 4
+    """The target of a receive, READ or atomic between its payload and its poll, with its origin."""
 
 
 class Order(IntEnum):
@@ -64,6 +66,7 @@ class Sanitizer:
     read: Address[Function]  # as ``Nic.foreign_read``
     write: Address[Function]
     finish_writes: Address[Function]  # after it, the sources of ``write`` are free
+    has_fault: Address[int]  # not 0 while those may have failed to read; or NULL
     on_mistake: Address[Function]  # (Mistake, Step, QP number, detail)
     places: Address[Place]
     pieces: Address[Piece]  # those of the send that is being checked
@@ -76,6 +79,7 @@ class Sanitizer:
     relaxed_until: int  # the time at which the late bytes of WRITEs land, or 0 without any
     completions: int  # those of the NIC at the last turn
     stage: Address[bytes]
+    spoilt: Address[bytes]  # the bytes that targets have meanwhile, at the offsets of the stage
     stage_used: int
     lates: Address[LateWrite]
     late_count: int  # landed entries count, until all have landed

@@ -49,6 +49,9 @@ __attribute__((always_inline)) static inline int64_t kv_known_origin(struct kv_c
     kv_request(channel, reply, name, (int64_t[]){0, __VA_ARGS__} + 1,                              \
                COUNT(((int64_t[]){0, __VA_ARGS__})) - 1)
 
+/* A wait for the acknowledgements of events explains itself after this time. */
+enum { KV_UNACKNOWLEDGED_S = 2 };
+
 /* Make a channel of a socket that the server has sent. */
 void kv_adopt(struct kv_channel *channel, int fd);
 /* Close the channel, and wait until the server has released its objects. */

@@ -29,6 +29,8 @@ HANGS = {
     "hang_nothing_posted": "no send and no receive of its queue is outstanding",
     "hang_peer_gone": "waits for a message .* which does not exist",
     "hang_unacknowledged": "waits for the acknowledgement of 1 events",
+    "hang_destroyed_id": "pass each event to rdma_ack_cm_event",
+    "hang_migrated_id": "pass each event to rdma_ack_cm_event",
 }
 
 
@@ -73,7 +75,7 @@ def test_a_finding_names_the_lines_of_any_build(tmp_path, flags):
 
 @SLOW
 def test_a_program_without_debug_information_gets_modules_and_offsets(tmp_path):
-    program = build_program("races", tmp_path, "-D_GNU_SOURCE", "-rdynamic", "-ldl")
+    program = build_program("races", tmp_path, "-D_GNU_SOURCE", "-rdynamic", "-ldl", "-lrdmacm")
     (text,) = findings_of(program, "old_key").texts()
     assert re.search(rf"^    {re.escape(str(program))}\+0x[0-9a-f]+$", text, re.M)
 

@@ -17,7 +17,7 @@ KINDS = {
     **dict.fromkeys(scenes("freed"), "freed_buffer"),
 }
 PROVOKED = scenes("early", "relaxed")
-CORRECT = [*KINDS, *PROVOKED, *scenes("lawful")]
+CORRECT = [*KINDS, *PROVOKED, *scenes("late", "lawful")]
 QUICK = ("changed_order", "read_then_send", "freed_receive", "early_read", "relaxed_last_byte")
 SETUPS = {
     "one device": {},
@@ -80,6 +80,13 @@ def test_an_early_read_gets_wrong_data_and_a_hint(program, name, setup):
 @pytest.mark.parametrize("name", scenes("early"))
 def test_control_an_early_read_passes_without_the_sanitizer(program, name):
     assert run(program, f"{name} wrong", sanitize=False)[0].returncode == 0
+
+
+@pytest.mark.parametrize("sanitize", [True, pytest.param(False, marks=SLOW)])
+@pytest.mark.parametrize(("name", "setup"), cases(scenes("late")))
+def test_wrong_data_of_a_plain_run_is_wrong_with_the_sanitizer_too(program, name, setup, sanitize):
+    done, _ = run(program, f"{name} wrong", sanitize=sanitize, **SETUPS[setup])
+    assert done.returncode == WRONG_DATA, done.stderr
 
 
 @pytest.mark.parametrize(("name", "setup"), cases(CORRECT))

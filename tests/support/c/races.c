@@ -4,6 +4,7 @@
 #include "connected.h"
 
 #include <dlfcn.h>
+#include <rdma/rdma_cma.h>
 #include <stdbool.h>
 
 enum { WRONG_DATA = 9, KIB = 1024, TRIES = 2000 };
@@ -132,6 +133,33 @@ void changed_while_refused(void)
     fill(&a, 0, KIB, wrong);
     CHECK(!expect(&b, 0, part(&b, 0, KIB)));
     done(&a, 1);
+}
+
+void changed_receive(void)
+{
+    fill(&a, 0, KIB, 7);
+    CHECK(!expect(&b, 0, part(&b, 0, KIB))); /* named */
+    CHECK(!post(&a, WR(SEND), part(&a, 0, KIB)));
+    done(&a, 1);
+    done(&b, !wrong);
+    fill(&b, KIB - 1, 1, 0);
+    done(&b, wrong);
+}
+
+void changed_target_of_a_read(void)
+{
+    arm(&a);
+    CHECK(!post(&a, WR(RDMA_READ, AT(b, 0)), part(&a, 0, BYTES))); /* named */
+    await_event(&a);
+    done(&a, !wrong);
+    fill(&a, BYTES / 2, 1, 1);
+    done(&a, wrong);
+}
+
+void changed_before_the_exit(void)
+{
+    CHECK(!post(&a, WR(RDMA_WRITE, AT(b, 0)), part(&a, 0, KIB))); /* named */
+    fill(&a, 0, KIB, wrong);
 }
 
 /* Missing fences */
@@ -283,6 +311,33 @@ void early_shared_receive(void)
     read_after_event(&b, 0, KIB);
 }
 
+/* Reads of a target that a later message takes. These are wrong without the sanitizer too. */
+
+void late_parse_of_a_reposted_receive(void)
+{
+    CHECK(!expect(&b, 0, part(&b, 0, KIB)));
+    for (int value = 7; value <= 8; value++) {
+        fill(&a, 0, KIB, value);
+        CHECK(!post(&a, WR(SEND), part(&a, 0, KIB)));
+        done(&a, 1);
+        done(&b, value == 7);
+        CHECK(!expect(&b, 0, part(&b, wrong ? 0 : KIB, KIB)));
+    }
+    require(b.memory, KIB, 7);
+}
+
+void late_parse_of_overlapping_reads(void)
+{
+    fill(&b, 0, KIB, 7);
+    CHECK(!post(&a, WR(RDMA_READ, AT(b, 0)), part(&a, 0, KIB)));
+    CHECK(!post(&a, WR(RDMA_READ, AT(b, KIB)), part(&a, wrong ? KIB - 1 : KIB, KIB)));
+    CHECK(!expect(&b, 0, part(&b, 0, 0)));
+    CHECK(!post(&a, WR(SEND, .send_flags = IBV_SEND_FENCE), part(&a, 0, 0)));
+    done(&b, 1);
+    done(&a, 1);
+    require(a.memory, KIB, 7);
+}
+
 /* Relaxed ordering. The right twin has an ordinary region. */
 
 static void poll_flag(size_t data_bytes, size_t flag_bytes)
@@ -414,6 +469,39 @@ void lawful_unmapping_of_unpolled(void)
     close_end(&b);
 }
 
+void lawful_ping_pong_in_one_buffer(void)
+{
+    fill(&a, 0, KIB, 7);
+    fill(&b, 0, KIB, 7);
+    for (int round = 0; round < 20; round++) {
+        CHECK(!expect(&a, 0, part(&a, 0, KIB)) && !expect(&b, 0, part(&b, 0, KIB)));
+        CHECK(!post(&a, WR(SEND), part(&a, 0, KIB)));
+        done(&a, 1);
+        CHECK(!post(&b, WR(SEND), part(&b, 0, KIB)));
+        done(&b, 2);
+        done(&a, 1);
+    }
+}
+
+void lawful_receive_beyond_its_region(void)
+{
+    struct ibv_sge room = {(uintptr_t)b.memory, 4 * KIB, on_heap(&b, b.memory, 64)->lkey};
+
+    fill(&a, 0, 64, 7);
+    CHECK(!expect(&b, 0, room) && !post(&a, WR(SEND), part(&a, 0, 64)));
+    done(&b, 1);
+    require(b.memory, 64, 7);
+}
+
+/* The process is gone before the NIC reads its buffers. */
+void lawful_end_in_mid_transfer(void)
+{
+    fill(&a, 0, BYTES, 7);
+    for (int i = 0; i < 8; i++)
+        CHECK(!post(&a, WR(RDMA_WRITE, AT(b, 0)), part(&a, i * KIB, 64 * KIB)));
+    _exit(0);
+}
+
 /* Hangs. Each prints a line once it has nothing more to do. */
 
 static void hang_on(struct end *end, bool by_event)
@@ -503,6 +591,28 @@ void hang_unacknowledged(void)
     puts("waiting");
     fflush(stdout);
     ibv_destroy_cq(b.cq); /* named */
+}
+
+static struct rdma_cm_id *with_an_unacknowledged_event(void)
+{
+    struct sockaddr_in local = {AF_INET, .sin_addr = {htonl(INADDR_LOOPBACK)}};
+    struct rdma_event_channel *channel = rdma_create_event_channel();
+    struct rdma_cm_event *event;
+    struct rdma_cm_id *id;
+
+    CHECK(!rdma_create_id(channel, &id, NULL, RDMA_PS_TCP));
+    CHECK(!rdma_resolve_addr(id, NULL, (struct sockaddr *)&local, 1000));
+    CHECK(!rdma_get_cm_event(channel, &event));
+    puts("waiting");
+    fflush(stdout);
+    return id;
+}
+
+void hang_destroyed_id(void) { rdma_destroy_id(with_an_unacknowledged_event()); /* named */ }
+
+void hang_migrated_id(void)
+{
+    rdma_migrate_id(with_an_unacknowledged_event(), rdma_create_event_channel()); /* named */
 }
 
 /* Mistakes that a card reports too */

@@ -17,7 +17,9 @@ def scenes(*prefixes):
 
 
 def build_races(folder, *flags):
-    return build_program("races", folder, "-D_GNU_SOURCE", "-rdynamic", "-g", *flags, "-ldl")
+    return build_program(
+        "races", folder, "-D_GNU_SOURCE", "-rdynamic", "-g", *flags, "-ldl", "-lrdmacm"
+    )
 
 
 def line_of(part):

@@ -143,7 +143,10 @@ int rdma_migrate_id(struct rdma_cm_id *id, struct rdma_event_channel *channel)
 {
     if (kv_id_of(id)->is_synchronous && (!channel || channel == id->channel))
         return INVALID("the ID is synchronous already; name another channel");
-    return kv_minus_one(attach(id, channel, "migrate_id"));
+    int error = attach(id, channel, "migrate_id");
+    if (!error) /* see rdma_migrate_id(3) */
+        kv_await_acknowledgements(kv_id_of(id));
+    return kv_minus_one(error);
 }
 
 int rdma_destroy_id(struct rdma_cm_id *id)

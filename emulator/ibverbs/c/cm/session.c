@@ -2,6 +2,8 @@
  * which an ID gets with its route. */
 #include "ids.h"
 
+#include <time.h>
+
 enum { DEFAULT_PKEY = 0xffff };
 
 struct kv_channel kv_session = {.fd = -1};
@@ -52,7 +54,15 @@ void kv_acknowledge(struct kv_id *id)
 
 void kv_await_acknowledgements(struct kv_id *id)
 {
+    struct timespec limit;
+
+    clock_gettime(CLOCK_REALTIME, &limit);
+    limit.tv_sec += KV_UNACKNOWLEDGED_S;
     kv_lock();
+    while (id->unacknowledged && pthread_cond_timedwait(&acknowledged, &lock, &limit) != ETIMEDOUT)
+        ;
+    if (id->unacknowledged)
+        KV_ASK(&kv_session, NULL, "explain_unacknowledged", id->unacknowledged);
     while (id->unacknowledged)
         pthread_cond_wait(&acknowledged, &lock);
     kv_unlock();

@@ -3,8 +3,6 @@
 
 #include <time.h>
 
-enum { UNACKNOWLEDGED_S = 2 };
-
 void kv_await_acknowledgements(struct ibv_context *context, pthread_mutex_t *mutex,
                                pthread_cond_t *changed, const uint32_t *balance)
 {
@@ -13,7 +11,7 @@ void kv_await_acknowledgements(struct ibv_context *context, pthread_mutex_t *mut
     if (kv_removal_error(context))
         return;
     clock_gettime(CLOCK_REALTIME, &limit);
-    limit.tv_sec += UNACKNOWLEDGED_S;
+    limit.tv_sec += KV_UNACKNOWLEDGED_S;
     pthread_mutex_lock(mutex);
     while ((int32_t)*balance < 0 && pthread_cond_timedwait(changed, mutex, &limit) != ETIMEDOUT)
         ;
