@@ -74,7 +74,7 @@ def report_change(sanitizer: Sanitizer, mistake: int, step: int, qpn: int, detai
 
 
 @kernel
-def _spoil(sanitizer: Sanitizer, target: int, nbytes: int) -> None:
+def _spoil(sanitizer: Sanitizer, target: int, nbytes: int, unspoilt_bytes: int) -> None:
     """Give a target the spoilt bytes for the payload at the end of the stage."""
     offset = sanitizer.stage_used
     old = bytes_at(readable(sanitizer, target, nbytes, 0), nbytes)
@@ -84,6 +84,8 @@ def _spoil(sanitizer: Sanitizer, target: int, nbytes: int) -> None:
         difference = old[at] ^ new[at]
         bits = _OTHER_SPOILING_BITS if difference == _SPOILING_BITS else _SPOILING_BITS
         spoilt[at] = new[at] ^ (bits if difference != 0 else 0)
+    for at in range(min(unspoilt_bytes, nbytes)):
+        spoilt[at] = old[at]
     _put(sanitizer, target, sanitizer.spoilt + offset, nbytes)
 
 
@@ -266,10 +268,12 @@ def _write(address: Address[Sanitizer], target: int, source: Address[bytes], nby
     late_bytes = min(nbytes, int(coming.length))
     if late_bytes > 0:
         coming.length -= late_bytes
-        _entry_for(sanitizer, target).length += late_bytes
+        late = _entry_for(sanitizer, target)
+        unspoilt_bytes = sanitizer.unspoilt_bytes if late.length == 0 else 0
+        late.length += late_bytes
         copy(sanitizer.stage + sanitizer.stage_used, source, late_bytes)
         if coming.step != Step.WRITE.value:
-            _spoil(sanitizer, target, late_bytes)
+            _spoil(sanitizer, target, late_bytes, unspoilt_bytes)
         sanitizer.stage_used += late_bytes
     if late_bytes < nbytes:
         _put(sanitizer, target + late_bytes, source + late_bytes, nbytes - late_bytes)

@@ -19,7 +19,7 @@ from emulator.roce.state import (
 )
 from emulator.sanitizer import _late_kernels as late
 from emulator.sanitizer import _send_kernels as sends
-from emulator.sanitizer.state import Mistake, Order, Sanitizer, sanitizer_at
+from emulator.sanitizer.state import ASAN_FREE_BYTES, Mistake, Order, Sanitizer, sanitizer_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.calls import call, exported
 from kvlane.kernels.native.records import Address
@@ -109,6 +109,8 @@ def _obey(address: Address[Sanitizer], order: int, start: int, detail: int) -> i
         sends.release_holds(sanitizer, start >> OWNER_SHIFT, detail)
     elif order == Order.LAND.value:
         late.land_polled(sanitizer)
+    elif order == Order.NOTE_ASAN.value:
+        sanitizer.unspoilt_bytes = ASAN_FREE_BYTES
     else:
         late.settle_range(sanitizer, start, detail, order == Order.LAND_RANGE.value)
     return 0

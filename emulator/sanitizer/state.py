@@ -25,6 +25,8 @@ PLACES = 4096
 """Origins that are equal modulo this number share a ``Place``."""
 EXEMPT_BYTES = 8
 """A send up to this size may be a counter, of which the peer may get any value."""
+ASAN_FREE_BYTES = 8
+"""AddressSanitizer notes in a freed block's first bytes who has freed it."""
 SUM_MASK = (1 << 48) - 1
 SUM_SHIFT = 14
 """A checksum is ``1 + (weighted ^ plain << SUM_SHIFT)``, of Fletcher's sums over 32-bit words."""
@@ -56,6 +58,8 @@ class Order(IntEnum):
     """A queue or a region changes, so the payload for the detail's bytes must be in place."""
     DROP_RANGE = 3
     """The detail's bytes are unmapped, so their payload has nowhere to go."""
+    NOTE_ASAN = 4
+    """The program has AddressSanitizer."""
 
 
 class Sanitizer:
@@ -81,6 +85,7 @@ class Sanitizer:
     stage: Address[bytes]
     spoilt: Address[bytes]  # the bytes that targets have meanwhile, at the offsets of the stage
     stage_used: int
+    unspoilt_bytes: int  # at the start of each target
     lates: Address[LateWrite]
     late_count: int  # landed entries count, until all have landed
     coming: Address[LateWrite]  # describes the next bytes that the NIC writes; its length is late

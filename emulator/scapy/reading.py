@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator
+from typing import Any
 
 import scapy.layers.vxlan  # noqa: F401 - it binds its ports
 from scapy.layers.inet import IP, UDP
@@ -62,7 +63,7 @@ def capsules_of(packets: Iterable[Packet]) -> Iterator[Packet]:
     for packet in packets:
         if (base := packet.getlayer(BTH)) is None or base.cut_bytes:
             continue
-        udp = base.underlayer
+        udp: Any = base.underlayer
         ip = udp and udp.underlayer
         flow = ip and (ip.src, ip.dst, udp.sport), base.dest_qp
         if base.opcode in (Opcode.RC_SEND_FIRST, Opcode.RC_SEND_ONLY):

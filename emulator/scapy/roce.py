@@ -65,16 +65,17 @@ class _CutField(Field[Any, Any]):
         told_bytes = (udp.len or 0) if isinstance(udp, UDP) else 0
         return s, max(told_bytes - UDP_HEADER_BYTES - bth.Bth.NBYTES - len(s), 0)
 
-    def addfield(self, _pkt: Packet, s: bytes, _val: int) -> bytes:
+    def addfield(self, _pkt: Packet, s: bytes, _val: int | None) -> bytes:
         return s
 
 
 class _IcrcField(XLEIntField):
     """The last bytes of the packet; ``BTH.post_build`` appends them."""
 
-    def getfield(self, pkt: Packet, s: bytes) -> tuple[bytes, int | None]:
-        end = len(s) + pkt.cut_bytes - ICRC_BYTES
-        return s[:end], None if pkt.cut_bytes else self.struct.unpack(s[end:])[0]
+    def getfield(self, pkt: Packet, s: bytes) -> tuple[bytes, Any]:
+        if pkt.cut_bytes:
+            return s, None
+        return s[:-ICRC_BYTES], self.struct.unpack(s[-ICRC_BYTES:])[0]
 
     def addfield(self, _pkt: Packet, s: bytes, _val: int | None) -> bytes:
         return s
@@ -84,7 +85,10 @@ class _PadField(Field[Any, Any]):
     """The bytes before the ICRC; ``None`` stands for ``pad_count`` zeros."""
 
     def getfield(self, pkt: Packet, s: bytes) -> tuple[bytes, bytes | None]:
-        end = max(0, len(s) - pkt.pad_count + max(pkt.cut_bytes - ICRC_BYTES, 0))
+        if pkt.cut_bytes:  # it also takes what is left of the ICRC
+            end = max(0, len(s) + pkt.cut_bytes - ICRC_BYTES - pkt.pad_count)
+            return s[:end], s[end:]
+        end = max(0, len(s) - pkt.pad_count)
         return s[:end], None if s[end:] == bytes(pkt.pad_count) else s[end:]
 
     def addfield(self, _pkt: Packet, s: bytes, _val: bytes | None) -> bytes:

@@ -47,7 +47,7 @@ def test_a_race_behind_an_mkey_is_reported_and_its_twin_is_not(program, check, k
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sanitize", [False, True])
-def test_an_early_read_behind_an_mkey_gets_the_old_bytes(program, sanitize):
+def test_an_early_read_behind_an_mkey_gets_wrong_bytes(program, sanitize):
     done, found = run(program, "early", sanitize=sanitize)
     assert (done.returncode, found) == (WRONG_DATA if sanitize else 0, []), done.stderr
 

@@ -77,10 +77,11 @@ void check_early(void)
     CHECK(!post(&a, WR(RDMA_READ, AT(b, 0)), through(mkey, UNIT)));
     CHECK(!ibv_get_cq_event(a.channel, &cq, &context));
     ibv_ack_cq_events(cq, 1);
-    int is_old = !memcmp(a.memory, a.memory + 1, UNIT - 1);
+    char early[UNIT];
+    memcpy(early, a.memory, UNIT);
     completion(&a, IBV_WC_SUCCESS);
     CHECK(memcmp(a.memory, a.memory + 1, UNIT - 1));
-    exit(is_old ? WRONG_DATA : 0);
+    exit(memcmp(early, a.memory, UNIT) ? WRONG_DATA : 0);
 }
 
 /* Prints the kind of error for each of two messages. */

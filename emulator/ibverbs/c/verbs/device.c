@@ -124,6 +124,8 @@ struct ibv_context *ibv_open_device(struct ibv_device *device)
     bool has_tables = context->cqs && context->qps && context->srqs && context->mkeys;
     if (!error && context->page && context->device && has_tables) {
         context->sanitizes = context->device->sanitizes;
+        if (context->sanitizes && kv_has_asan())
+            kv_order(context, KV_NOTE_ASAN);
         return &context->verbs.context;
     }
     ibv_close_device(&context->verbs.context);

@@ -10,7 +10,7 @@ from emulator.pyverbs import libibverbs_enums, librdmacm_enums
 from emulator.roce.attributes import QpMask
 from kvlane.transport.verbs import enums as engine_enums
 
-ENUMS = [getattr(libibverbs_enums, name) for name in libibverbs_enums.__all__]
+ENUMS = [getattr(libibverbs_enums, name) for name in libibverbs_enums.__all__ if name.islower()]
 
 # The engine's enum, that of the interface, and what names begin with there.
 _WITHOUT_NAMES = {"IBV_WR_CONFIGURE_MKEY": 11, "IBV_WC_CONFIGURE_MKEY": 135}

@@ -76,7 +76,7 @@ def test_a_reads_payload_comes_with_its_poll(ends):
     client.cq.req_notify()
     client.qp.post_send(request(e.IBV_WR_RDMA_READ, client, server.mr))
     client.channel.get_cq_event(client.cq)
-    assert client.mr.read(3, 0) == bytes(3)
+    assert not {*client.mr.read(3, 0)} & {0, *b"abc"}
     poll(client.cq)
     assert client.mr.read(3, 0) == b"abc"
 

@@ -139,7 +139,7 @@ def test_an_empty_element_needs_no_key() -> None:
     assert (remote.data == 5).all()
 
 
-def test_a_bad_receive_element_refuses_the_whole_message() -> None:
+def test_a_bad_receive_element_refuses_a_message_that_reaches_it() -> None:
     pair = Pair(256)
     source, target = pair.a.region(600), pair.b.region(600)
     closed = pair.b.region(300, AccessFlags.REMOTE_READ)
@@ -149,8 +149,19 @@ def test_a_bad_receive_element_refuses_the_whole_message() -> None:
     pair.run()
     assert statuses(pair.a.poll()) == [WcStatus.REM_OP_ERR]
     assert statuses(pair.b.poll()) == [WcStatus.LOC_PROT_ERR]
-    assert not target.data.any()
+    assert not target.data[300:].any()
     assert not closed.data.any()
+
+
+def test_a_bad_receive_element_that_no_byte_reaches_is_forgiven() -> None:
+    pair = Pair(256)
+    source, target = pair.a.region(300), pair.b.region(300)
+    source.data[:] = 1
+    post_receive(pair.b, receive([part(target), (1, 300, 99)]))
+    post(pair.a, work(WrOpcode.SEND, [part(source)]))
+    pair.run()
+    assert statuses(pair.a.poll()) == statuses(pair.b.poll()) == [WcStatus.SUCCESS]
+    assert target.data.all()
 
 
 def test_a_request_whose_elements_do_not_add_up_is_not_taken() -> None:
