@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import runpy
 import sys
 from types import ModuleType
 
@@ -61,10 +62,10 @@ def test_constants_have_the_names_of_older_releases_too(older: str, newer: str) 
         "from pyverbs.libibverbs_enums import *; value = ibv_qp_type(IBV_LINK_LAYER_ETHERNET)",
     ],
 )
-def test_constants_come_by_every_form_of_import(line: str) -> None:
-    with emulator.pyverbs.devices(1):
-        exec(line, names := {})
-    assert names["value"] == 2
+def test_constants_come_by_every_form_of_import(line, tmp_path):
+    (program := tmp_path / "program.py").write_text(line)
+    with devices(1):
+        assert runpy.run_path(str(program))["value"] == 2
 
 
 def test_a_module_keeps_its_own_name_and_spec() -> None:
