@@ -32,7 +32,7 @@ def test_the_name_is_the_model_or_the_architecture(
     cpuinfo: str, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvlane_tools.bench.report.usable_processors", lambda: 3)
-    monkeypatch.setattr(Path, "read_text", lambda _: cpuinfo)
+    monkeypatch.setattr(Path, "read_text", lambda _, **_options: cpuinfo)
     assert processor().startswith(f"3 x {name} (")
 
 
