@@ -55,6 +55,7 @@ class Backups(Feature):
         clearing = parts.feature(Clearing)
         own = BackupParts(**vars(parts), keeper=keeper, values=values)
         self._warden = Warden(own, clearing.missed)
+        clearing.missed.remove_restored_by(self._warden.remove_restored)
         clearing.save_record_by(self._warden.clears.save_briefly)
 
     async def open(self) -> None:

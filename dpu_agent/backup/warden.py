@@ -12,6 +12,8 @@ from functools import partial
 from hashlib import blake2b
 from pathlib import Path
 
+import numpy as np
+
 from dpu_agent.backup import upkeep
 from dpu_agent.backup.checkpoint import create
 from dpu_agent.backup.known_blocks import Origin
@@ -23,7 +25,9 @@ from dpu_agent.backup.saved_clears import SavedClears, used_target_file
 from dpu_agent.backup.sparing_duty import SparingDuty
 from dpu_agent.backup.targets import ImpatientTarget, open_target
 from dpu_agent.base.durable_files import sync_directory, write_durably
+from dpu_agent.cluster.protocol.limits import MS
 from dpu_agent.config import AgentConfig, BackupConfig
+from dpu_agent.core.block_entries import key_array
 from dpu_agent.core.long_tasks import LongTask, StoppedTaskError
 from dpu_agent.segments.requests import Advance
 from dpu_agent.segments.volume import MANIFEST_FILE
@@ -308,6 +312,23 @@ class Warden:
             except StorageFormatError as error:
                 cause = str(error)
         await self._missed.note_flaw(cause_in(cause))
+
+    async def remove_restored(self) -> None:
+        """Remove the restored blocks that were not stored anew, if the backup still has them."""
+        try:
+            await asyncio.to_thread(self._remove_blocks_of_backup)
+        except KvlaneError as error:
+            _log.warning("the restored blocks stay, as their backup is unreadable: %s", error)
+        await self.parts.agent.replicas.withdraw_losses()
+
+    def _remove_blocks_of_backup(self) -> None:
+        gap, blocks = self._missed.gap, self.parts.blocks
+        repository = self.repository(self.parts.config().backup.restore_from)
+        for name in (each for each in repository.ids() if made_ms(each) == gap.backup_ms):
+            for keys in map(key_array, repository.blocks_of(name, repository.read(name))):
+                unheld = keys[~blocks.are_needed(keys)]
+                floors = np.full(len(unheld), gap.serving_ms * MS)
+                self.parts.on_loop(blocks.delete_older(unheld, floors))
 
     def _newest_usable(self, url: str) -> tuple[str, str]:
         """Return the backup, and the reason if it is not the newest."""

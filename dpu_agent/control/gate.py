@@ -50,15 +50,15 @@ _CONVERSATIONS = {
 }
 """Their service checks the permissions for each namespace."""
 _HEALTH = {"/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"}
-_STATUS = {
+_OPEN_WITHOUT_POLICY = {
     "/kvlane.cluster.v1.ClusterService/GetCluster",
     "/kvlane.cluster.v1.ClusterService/Locate",
     "/kvlane.control.v1.DurabilityService/GetStorage",
     "/kvlane.control.v1.DurabilityService/ListBackups",
+    "/kvlane.control.v1.BenchService/HoldBench",
+    "/kvlane.control.v1.BenchService/StepBench",
 }
-"""They only read, but show all tenants, so a policy keeps them for those who administer."""
-_BENCH = {f"/kvlane.control.v1.BenchService/{name}" for name in ("HoldBench", "StepBench")}
-"""They move only a benchmark's blocks. Under a policy, a tenant must not escape its figures."""
+"""They show all tenants, or escape a tenant's figures, so under a policy they administer."""
 _FOR_ALL_KNOWN = {
     *_HEALTH,
     *_CONVERSATIONS,
@@ -178,7 +178,7 @@ class _GuardedCall:
                 f"the agent's policy has no rule for {who}; add one, or use the TLS directory "
                 "of an identity that it lists"
             )
-        is_open = self._method in _STATUS | _BENCH and not guard.config.policy_file
+        is_open = self._method in _OPEN_WITHOUT_POLICY and not guard.config.policy_file
         if not (self._method in _FOR_ALL_KNOWN or is_open or guard.policy.administers(who)):
             raise PermissionDeniedError(
                 f"{who} may not call {self._action!r}; {_way_to_administer(guard)}"

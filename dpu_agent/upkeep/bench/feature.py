@@ -47,6 +47,8 @@ class Bench(Feature, bench_pb2_grpc.BenchServiceServicer):
         self._namespace = ""
         """That of the open benchmark."""
         self._turn = asyncio.Lock()
+        self._on_ssd: list[KeyArray] = []
+        """The keys that its moves have written. A large tier is too slow to search each round."""
 
     def services(self) -> Iterable[AddService]:
         return [self._add_to]
@@ -91,7 +93,7 @@ class Bench(Feature, bench_pb2_grpc.BenchServiceServicer):
     async def _remove_blocks(self) -> None:
         if self._sources():
             with suppress(StorageError):  # the blocks are cache, and the tiers' fault shows
-                await self._move(messages.BENCH_MOVE_AWAY)
+                await asyncio.to_thread(self._discard, searches_files=True)
 
     def _sources(self) -> list[int]:
         return self.parts.sources.numbers_of(lambda name: name.rpartition("/")[2] == _NAMESPACE)
@@ -108,8 +110,10 @@ class Bench(Feature, bench_pb2_grpc.BenchServiceServicer):
             if not self._namespace:
                 raise ConfigError("no benchmark is open; run it again")
             self._note_fleeting(self._sources())
-            if request.move:
-                await self._move(request.move)
+            if request.move == messages.BENCH_MOVE_AWAY:
+                await asyncio.to_thread(self._discard, searches_files=False)
+            elif request.move == messages.BENCH_MOVE_TO_SSD and self.parts.blocks.has_files:
+                await self._move_to_ssd()
         blocks, lanes = self.parts.blocks, self.parts.agent.lanes.each
         work_ns = await asyncio.to_thread(thread_times_ns, os.getpid())
         work_ns |= {e.worker.thread_id: e.server.busy_ns for e in lanes if e.worker.thread_id}
@@ -121,20 +125,24 @@ class Bench(Feature, bench_pb2_grpc.BenchServiceServicer):
             work_ns=work_ns,
         )
 
-    async def _move(self, move: int) -> None:
+    async def _move_to_ssd(self) -> None:
         blocks = self.parts.blocks
-        for keys in await asyncio.to_thread(list, self._own_keys()):
-            if move == messages.BENCH_MOVE_TO_SSD and blocks.has_files:
-                await blocks.keep(keys[~blocks.is_in_files(keys)])
-                for store in blocks.stores[:-1]:  # an eviction would count as the users' loss
-                    store.delete(keys)
-            elif move == messages.BENCH_MOVE_AWAY:
-                await asyncio.to_thread(blocks.discard, key_names(keys))
+        for keys in await asyncio.to_thread(list, self._own_keys(in_files=False)):
+            self._on_ssd.append(unwritten := keys[~blocks.is_in_files(keys)])
+            await blocks.keep(unwritten)
+            for store in blocks.stores[:-1]:  # an eviction would count as the users' loss
+                store.delete(keys)
 
-    def _own_keys(self) -> Iterator[KeyArray]:
-        """Find the blocks by their slots' sources, which is much faster than a walk."""
+    def _discard(self, *, searches_files: bool) -> None:
+        on_ssd, self._on_ssd = self._on_ssd, []
+        for keys in filter(len, (*on_ssd, *self._own_keys(in_files=searches_files))):
+            self.parts.blocks.discard(key_names(keys))
+
+    def _own_keys(self, *, in_files: bool) -> Iterator[KeyArray]:
+        """Find the blocks in memory, and perhaps ``in_files``, by their slots' sources."""
         stores, sources = self.parts.blocks.stores, self._sources()
-        for tier, store in enumerate(stores):
+        has_unsearched = self.parts.blocks.has_files and not in_files
+        for tier, store in enumerate(stores[:-1] if has_unsearched else stores):
             slots = np.flatnonzero(np.isin(store.arrays.sources[: len(store.used_table)], sources))
             for first in range(0, len(slots), PIECE_SLOTS):
                 piece = piece_at(stores, tier, slots[first : first + PIECE_SLOTS])

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -72,12 +72,17 @@ class MissedClears:
         self.gap, self.once_persistent = Gap(), KeySet()
         self.run_here: set[str] = set()
         """The removals that this node has run since it came to owe them."""
+        self._remove_restored: Callable[[], Awaitable[None]]
         try:
             self.gap = max(self._file.read(), default=self.gap, key=_progress_of)
         except StorageFormatError as error:
             _log.warning("%s; repeat the clears that came after the restored backup", error)
         if self.gap != Gap():
             self._file.write(self.gap._asdict())
+
+    def remove_restored_by(self, remove: Callable[[], Awaitable[None]]) -> None:
+        """Take a later feature's function that removes the restored backup's blocks."""
+        self._remove_restored = remove
 
     @property
     def are_awaited(self) -> bool:
@@ -172,8 +177,8 @@ class MissedClears:
             await self._run(Taken(Scope(""), all_persistent=True))
             repeated = (*gap.repeated, *missed)
             checked = gap._replace(record_start_ms=0, flaw=_TOO_OLD, repeated=repeated)
-        else:  # other nodes' persistent blocks may be the only copies, so they lose only cache
-            await self._run(Taken(Scope(""), persistent_before_ms=gap.serving_ms))
+        else:  # by now the node may have the only copies of blocks that the backup lacks
+            await self._remove_restored()
             await self._note((), Taken(Scope("")).texts())
             checked = self.gap._replace(record_start_ms=0, flaw=_TOO_OLD)
         if checked != gap:

@@ -77,7 +77,9 @@ class Trial:
         self._threads = ThreadPoolExecutor(_MOST_PROCESSES)
         quotas = [e.gb_per_s for e in stats.tenants if e.name in names_of(held.namespace)]
         self._quota_gb_per_s = min(filter(None, quotas), default=0)
-        self._may_evict, self._call_bytes = False, _CALL_BYTES
+        self._call_bytes = _CALL_BYTES
+        self._full_tiers: set[str] = set()
+        """Those that the question has named. No block has to leave another."""
         self._from_memory: dict[tuple[int, int], float] = {}
         """The last rate, by size and processes."""
         own_link = link_mbit_per_s(parse_endpoint(target)[0])
@@ -92,15 +94,14 @@ class Trial:
     def question(self) -> str:
         """Return the question whose yes ``run`` needs, or "" if no block has to leave a tier."""
         state, nbytes = self._step(_AWAY, self._usual_bytes), self._usual_bytes
-        tiers = ("memory", state.memory, _MOST_BYTES), ("SSD tier", state.ssd, _MOST_SSD_BYTES)
         full = []
-        for tier, room, most_bytes in tiers:
+        for tier, room, most_bytes in _tiers_of(state):
             part_bytes = room.capacity_blocks // _FULL_PART * nbytes
             if room.spare_blocks // 2 * nbytes < min(part_bytes, _LEAST_BYTES):
                 full.append(f"{bytes_text(min(part_bytes, most_bytes))} of its {tier}")
-        self._may_evict = bool(full)
+                self._full_tiers.add(tier)
         cost = f"Each round takes up to {' and '.join(full)}, and pushes cached blocks out"
-        return f"The agent is nearly full. {cost}. Go on?" * self._may_evict
+        return f"The agent is nearly full. {cost}. Go on?" if full else ""
 
     def run(self, advance: Callable[[str, float], None]) -> None:
         """Fill the report. ``advance`` is told each part as it begins, with the finished share."""
@@ -137,11 +138,10 @@ class Trial:
 
     def _room_blocks(self, size: int, *, on_ssd: bool) -> int:
         """Remove the last round's blocks, and return how many the next one may store."""
-        state = self._step(_AWAY, size)
-        counts = [(_MOST_SSD_BYTES if on_ssd else _MOST_BYTES) // size]
-        for room in (state.memory, state.ssd)[: 1 + on_ssd]:
-            taken = room.capacity_blocks // _FULL_PART * self._may_evict
-            counts.append(max(room.spare_blocks // 2, taken))
+        counts = []
+        for tier, room, most_bytes in _tiers_of(self._step(_AWAY, size))[: 1 + on_ssd]:
+            taken = room.capacity_blocks // _FULL_PART if tier in self._full_tiers else 0
+            counts.append(min(max(room.spare_blocks // 2, taken), most_bytes // size))
         return min(counts)
 
     def _latencies(self, size: int, blocks: int, *, on_ssd: bool) -> list[Row]:
@@ -228,6 +228,11 @@ class Trial:
         """The agent does that too when this host has left, but maybe after the command's end."""
         with suppress(KvlaneError):
             self._step(_AWAY, self._usual_bytes)
+
+
+def _tiers_of(state: messages.StepBenchResponse) -> list[tuple[str, messages.TierRoom, int]]:
+    """Return each tier's name, its room, and the most bytes of a round."""
+    return [("memory", state.memory, _MOST_BYTES), ("SSD tier", state.ssd, _MOST_SSD_BYTES)]
 
 
 def _filled_up() -> CapacityError:

@@ -341,6 +341,20 @@ def test_a_late_record_that_has_lost_clears_takes_only_the_restored_blocks(tmp_p
         assert PLAIN.count(late, "bank", [20, 21]) == 2
 
 
+def test_a_late_record_that_has_lost_clears_spares_blocks_that_were_handed_over(tmp_path):
+    with clusters.cluster_of(0, clusters.shared(copies=1)) as cluster:
+        peer = cluster.add(*clusters.files_in(tmp_path / "peer"))
+        PLAIN.store(peer, "bank", [20])
+        new, add_witness = serve_without_the_record(cluster, tmp_path, MAX_CLEARED_NAMES)
+        cluster.settle()
+        clusters.command(peer, "leave")
+        peer.kill()
+        add_witness()
+        wait_until(lambda: "all tenants has ended on all running" in new.log.read_text())
+        assert not any(counts(new))
+        assert PLAIN.count(new, "bank", [20])
+
+
 def test_a_record_that_fills_up_after_a_restore_takes_no_restored_block(tmp_path):
     with clusters.cluster_of(0, clusters.shared(copies=1)) as cluster:
         other, options = lose_a_cleared_node(cluster, tmp_path)

@@ -132,6 +132,22 @@ def test_a_full_agent_is_measured_only_with_consent():
 
 
 @pytest.mark.slow
+def test_a_run_on_full_tiers_spares_persistent_blocks_and_leaves_none_of_its_own(tmp_path):
+    with AgentProcess("--capacity=16MiB", *disks(tmp_path / "disks")) as agent:
+        keys, blocks = keys_of(range(16), "kept"), blocks_of(range(16))
+        with host(agent, "bank") as dpu:
+            assert dpu.store(keys, blocks, persistent=True).ok.all()
+        use(agent, 2500)
+        assert "of its SSD tier" in bench(agent, SIZES[1], exit_code=1, answer="n\n")
+        assert len(bench(agent, SIZES[1], "--yes")["rows"]) == len(Work)
+        with host(agent, "bank") as dpu:
+            assert [dpu.get(key) for key in keys] == [*map(bytes, blocks)]
+        assert agent.end()[0] == 0
+    with AgentProcess("--capacity=16MiB", *disks(tmp_path / "disks")) as agent:
+        assert stats(agent).device_counters["nvme_blocks"] == found(agent, 2500).sum() + len(keys)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("pipeline", [f"zstd,{AES}", "int8"])
 def test_a_run_takes_a_tenants_pipeline_and_quota(tmp_path, pipeline):
     tenant = f"--set=tenants.shop={{pipeline: '{pipeline}', gb_per_s: 0.02}}"
