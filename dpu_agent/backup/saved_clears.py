@@ -138,8 +138,8 @@ def _read(target: BackupTarget, name: str, nbytes: int) -> dict[str, int]:
     checksum, _, text = bytes(raw[: max(target.read(CLEARS, name, raw), 0)]).partition(b"\n")
     if checksum != sha256(text).hexdigest().encode() or json.loads(text)["format"] != _VERSION:
         raise StorageFormatError(
-            f"{CLEARS}/{name} in {target.url} is damaged or of a newer release, so cleared blocks "
-            f"may be back; run the clears since the backup again"
+            f"{CLEARS}/{name} in {target.url} is damaged or of a newer release, so only the "
+            f"backup's held blocks are restored; run `kvlane backup restore`, and repeat the clears"
         )
     return {str(each): int(end_ms) for each, end_ms in json.loads(text)["removals"].items()}
 

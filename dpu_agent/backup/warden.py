@@ -299,7 +299,7 @@ class Warden:
         if backup:
             _log.info("restoring backup %s from %s", backup, url)
             log_id = await asyncio.to_thread(lambda: self.repository(url).log_id_of(backup))
-            cause = await asyncio.to_thread(self.clears.learn, log_id, made_ms(backup)) or cause
+            damage = await asyncio.to_thread(self.clears.learn, log_id, made_ms(backup))
             await self._missed.note_restore(made_ms(backup), log_id, self.parts.once_persistent)
             request = RunTaskRequest(task="restore", backup=backup)
             undoes = _UNDOES_NOTHING if self.parts.config().cluster.listen else _UNDOES_ALONE
@@ -311,6 +311,9 @@ class Warden:
                     cause = f"{skipped} conversations of backup {backup} do not fit the catalogue"
             except StorageFormatError as error:
                 cause = str(error)
+            if damage:
+                await self._missed.keep_only_held()
+                cause = damage
         await self._missed.note_flaw(cause_in(cause))
 
     async def remove_restored(self) -> None:

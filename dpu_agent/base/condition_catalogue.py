@@ -362,7 +362,7 @@ CONDITIONS: Mapping[str, Condition] = {
     "restore_incomplete": Condition(
         begins="`backup.restore_from` has met damage or a backup that is older than the record of "
         "clears, lacked data keys, or reported `outdated_values` or `skipped_conversations`",
-        meanwhile="the agent serves all that was sound, or of too old a backup only held blocks",
+        meanwhile="the agent serves all that was sound, but only held blocks if clears are unknown",
         remedy="run `kvlane backup restore`, repeat your clears since that backup, and make a new "
         "backup; or accept the loss, and start once without `backup.restore_from`",
     ),

@@ -99,8 +99,8 @@ def bench(
 ) -> None:
     """Measure a running agent from this host, in about a minute, or run a COMMAND.
 
-    The blocks take free room, count for no tenant, and are removed at the end. The project's other
-    studies run in a clone, with make bench.
+    It asks before it evicts any block. Its own blocks count for no tenant, and are removed at the
+    end. The project's other studies run in a clone, with make bench.
     """
     context = click.get_current_context()
     if context.invoked_subcommand is not None:

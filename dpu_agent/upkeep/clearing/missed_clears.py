@@ -174,7 +174,7 @@ class MissedClears:
         elif not (missed := self._after_backup()) and record.start_ms >= gap.record_start_ms:
             checked = gap._replace(record_start_ms=0)
         elif self.are_awaited:
-            await self._run(Taken(Scope(""), all_persistent=True))
+            await self.keep_only_held()
             repeated = (*gap.repeated, *missed)
             checked = gap._replace(record_start_ms=0, flaw=_TOO_OLD, repeated=repeated)
         else:  # by now the node may have the only copies of blocks that the backup lacks
@@ -183,6 +183,10 @@ class MissedClears:
             checked = self.gap._replace(record_start_ms=0, flaw=_TOO_OLD)
         if checked != gap:
             await self._save(checked)
+
+    async def keep_only_held(self) -> None:
+        """Remove what an unknown clear may have taken. The agent must not have served yet."""
+        await self._run(Taken(Scope(""), all_persistent=True))
 
     async def _run(self, taken: Taken) -> None:
         work = partial(self._remove, taken)

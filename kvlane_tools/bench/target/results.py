@@ -105,7 +105,7 @@ class TargetReport:
             table.add_row(*map(cell, self._cells(row)))
         link = f"{self.link_gb_per_s:g} GB/s" if self.link_gb_per_s else "unknown"
         head = f"transport {self.transport}; link {link}; pipeline {self.pipeline or 'none'}"
-        foot = f"{self.verified_bytes / 1e9:.1f} GB were verified.", *self.notes
+        foot = f"{bytes_text(self.verified_bytes)} were verified.", *self.notes
         return terminal_text(cell(head), table, *map(cell, foot)).rstrip()
 
     def _cells(self, row: Row) -> list[str]:

@@ -245,7 +245,7 @@ def test_a_clear_ends_without_its_target_and_is_saved_later(tmp_path, has_mount_
         assert not any(counts(agent))
     next((target / "clears").iterdir()).write_text("damaged")
     with running(*both(target)) as agent, closing(ControlClient(agent.control, 60_000)) as control:
-        assert all(counts(agent))
+        assert not any(counts(agent))
         wait_until(lambda: "clears/" in control.stats().conditions["restore_incomplete"])
 
 
@@ -279,20 +279,24 @@ def conditions_of(agent):
         return control.stats().conditions
 
 
+@pytest.mark.parametrize("cause", ["older than", "clears/"])
 @pytest.mark.parametrize("has_files", [True, False])
-def test_a_backup_that_is_older_than_the_record_is_restored_only_on_command(tmp_path, has_files):
+def test_a_backup_with_unknown_clears_is_restored_only_on_command(tmp_path, has_files, cause):
     with running(*files_at(tmp_path / "old"), target_in(target := tmp_path / "target")) as agent:
         with host(agent, NAMES[0]) as dpu:
             (chat := dpu.conversation("held")).hold(3600)
             said = say(chat, 0, 21)
         back_up_and_clear(agent)
-        clear_others(agent, MAX_CLEARED_NAMES)
+        if cause == "older than":
+            clear_others(agent, MAX_CLEARED_NAMES)
         backup = run(agent, "backup list")["backups"][0]["id"]
+    if cause == "clears/":
+        next((target / "clears").iterdir()).write_text("damaged")
     with running(*(files_at(tmp_path / "new") if has_files else ()), *both(target)) as agent:
         assert not any(counts(agent))
         with host(agent, NAMES[0]) as dpu:
             assert heard(dpu.conversation("held")) == said
-        wait_until(lambda: "older than" in conditions_of(agent).get("restore_incomplete", ""))
+        wait_until(lambda: cause in conditions_of(agent).get("restore_incomplete", ""))
         run(agent, "backup create")
         run(agent, "backup prune --keep=1")
         run(agent, f"backup restore {backup}")
