@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import gc
 import os
+import socket
+import struct
 import sys
 from collections.abc import Generator, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from importlib import import_module
 from importlib.machinery import PathFinder
@@ -22,6 +24,7 @@ import pytest
 
 _WORKSPACE = pytest.StashKey[Any]()
 _DEVICES = pytest.StashKey[Any]()
+_RUN_SOCKET = os.environ.get("KVLANE_VERBS_SOCKET")
 _MARKERS = (
     "rdma_devices(**options): settings of the emulated devices, such as faults='drop=0.01'",
     "kvlane_agent(**options): settings of kvlane's agents, such as capacity='64MiB'",
@@ -48,11 +51,29 @@ def pytest_configure(config: pytest.Config) -> None:
 # The old kind of wrapper also loads in a project with pytest 7. The outermost one sees xfail.
 @pytest.hookimpl(hookwrapper=True, tryfirst=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
-    """Add logs and the paths of captures to the report of a failure."""
-    outcome = yield
+    """Fail a test by the findings of the run around pytest, and add evidence to a failure."""
+    report = (yield).get_result()
+    if (texts := _take_findings_of_run()) and report.passed:
+        remedy = "mend them, or ignore an expected one"
+        report.outcome, report.longrepr = "failed", f"the test has findings; {remedy}\n{texts}"
+    elif texts:
+        report.sections.append(("findings of the devices", texts))
     workspace = item.stash.get(_WORKSPACE, None)
-    if workspace is not None and (report := outcome.get_result()).failed:
+    if workspace is not None and report.failed:
         report.sections += workspace.keep_evidence()
+
+
+def _take_findings_of_run() -> str:
+    """Return the new findings of the pyverbs drop-in, or of a ``kvlane run`` around pytest."""
+    if (drop_in := sys.modules.get("emulator.pyverbs.loader")) is not None:
+        return "\n".join(drop_in.take_unseen_findings())
+    if not _RUN_SOCKET:
+        return ""
+    with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as channel:
+        channel.connect(f"\0{_RUN_SOCKET}")
+        channel.send(struct.pack("24sq", b"take_findings", 0))  # see emulator.ibverbs.requests
+        return channel.recv(1 << 16).strip(b"\0").decode(errors="replace")
+    return ""
 
 
 @pytest.hookimpl(trylast=True)

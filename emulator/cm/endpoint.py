@@ -31,7 +31,8 @@ from emulator.cm.terms import (
 )
 from emulator.devices.errors import errors_as
 from emulator.devices.event_queue import EventQueue
-from emulator.devices.fabric import Port, RdmaDevice
+from emulator.devices.fabric import RdmaDevice
+from emulator.devices.port import Port
 from emulator.roce.attributes import AddressHandle, QpAttributes
 from emulator.wire.cm import RejectReason, Rep, Req, SidrStatus
 from emulator.wire.ip_cm import IpAddress, IpCmHeader, PortSpace, service_id

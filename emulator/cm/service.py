@@ -23,7 +23,8 @@ from emulator.cm.gsi import GsiQueuePair
 from emulator.cm.manager import CmOptions, ConnectionManager
 from emulator.cm.rendezvous import address_book
 from emulator.devices.event_queue import EventQueue
-from emulator.devices.fabric import Closable, Port, finalize
+from emulator.devices.fabric import Closable, finalize
+from emulator.devices.port import Port
 
 Sink = Callable[[CmEvent], None]
 

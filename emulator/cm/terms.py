@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from emulator.devices.fabric import Port
+from emulator.devices.port import Port
 from emulator.nic.infiniband import lid_of
 from emulator.roce.attributes import REQUIRED, AddressHandle, QpAttributes, QpMask
 from emulator.roce.state import MAX_RD_ATOMIC

@@ -1,71 +1,35 @@
 """The emulated devices of this process, which ``get_device_list`` lists and ``Context`` opens.
 
-A ``Port`` is a NIC with a thread that drives it, because programs expect a device to work while
-they wait. The first context opens the port. It stays open until the fabric is removed, so that its
-GID never changes. A forked child starts without open ports and opens its own.
+The first context opens a device's port. It stays open until the fabric is removed, so that its
+GID never changes. A child starts without open ports and opens its own.
 """
 
 from __future__ import annotations
 
 import atexit
-import errno
 import os
-import random
-import secrets
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
-from dataclasses import replace
+from collections.abc import Sequence
+from contextlib import suppress
 from ipaddress import ip_address
-from typing import Any, Protocol
+from typing import Protocol
 
-from emulator.devices.config import ADDRESSING, UNLIMITED, FabricConfig
-from emulator.devices.event_queue import EventQueue
-from emulator.devices.forked_findings import ForkedWatch
-from emulator.devices.local_program import LocalProgram
-from emulator.engines.nic_engines import NicEngines
+from emulator.devices.config import UNLIMITED, FabricConfig
+from emulator.devices.family_findings import FamilyWatch
+from emulator.devices.port import Port
 from emulator.findings.watch import DeviceWatch
-from emulator.injection.injector import Injector
 from emulator.injection.plan import parse_plan
 from emulator.link.faults import FaultPlan
 from emulator.nic import infiniband
-from emulator.nic.assembly import NicParts, assemble_nic
-from emulator.nic.gid_table import GidRow, GidTable
-from emulator.nic.links import RAW, LinkPlace, open_link
-from emulator.nic.networks import NetworkMember, NoNeighbourError
-from emulator.nic.softnic import SoftNic
-from emulator.roce.attributes import AddressHandle
-from emulator.roce.engine import DEFAULT_PKEY, AsyncEvent, EngineLimits, RoceEngine
-from emulator.sanitizer.nic_sanitizer import THIS_PROCESS, MemoryCalls, NicSanitizer
-from emulator.sanitizer.state import Order
-from emulator.wire.frames import Link
+from emulator.nic.links import RAW
+from emulator.roce.engine import DEFAULT_PKEY
 from emulator.wire.gid import gid_ip
 from emulator.wire.ip_cm import IpAddress
-from kvlane.base.system.descriptors import memfd_create
-from kvlane.errors import ConfigError, VerbsError
-from kvlane.limits import ROCE_V2_UDP_PORT
-from kvlane.transport.verbs.enums import EventType, Mtu
+from kvlane.errors import ConfigError
 
-PORT_NUM = 1
-"""A device has one port."""
-_IDLE_MS = 1000.0
-"""The longest sleep of a port's thread; frames, timers and closing wake it earlier."""
 _GUID_PREFIX = 0x02006B76_6C000000
 """Locally administered EUI-64; the lowest byte is the index of the device plus one."""
-_TRIES_FOR_A_LID = 64
-
-_QP_EVENTS = (
-    EventType.QP_FATAL,
-    EventType.QP_REQ_ERR,
-    EventType.QP_ACCESS_ERR,
-    EventType.COMM_EST,
-    EventType.SQ_DRAINED,
-    EventType.PATH_MIG,
-    EventType.PATH_MIG_ERR,
-    EventType.QP_LAST_WQE_REACHED,
-)
-_SRQ_EVENTS = (EventType.SRQ_ERR, EventType.SRQ_LIMIT_REACHED)
 
 
 class Closable(Protocol):
@@ -95,6 +59,15 @@ class RdmaDevice:
         """False while a fault has removed the device."""
         port = self._port
         return port is None or port.faults.is_present
+
+    @property
+    def is_in_child(self) -> bool:
+        """Whether a parent may use the device's UDP port and files."""
+        return bool(_left_to_parent) or self.watch.has_joined
+
+    def close_collected(self) -> None:
+        """Close the objects that were garbage-collected under a NIC's lock."""
+        _close_collected()
 
     def open(self) -> Port:
         """Return the port, opening it on first use. All contexts of the process share it."""
@@ -136,201 +109,11 @@ class RdmaDevice:
         self._port = None
 
 
-class Port:
-    """The port of a device in this process: NIC, thread, GIDs and registries of events."""
-
-    limits = EngineLimits()
-
-    def __init__(self, device: RdmaDevice) -> None:
-        self.device = device
-        self.config = device.config
-        seed = self.config.seed + device.index if self.config.seed else secrets.randbits(64)
-        self.nic, self.mtu = _open_nic(device, self.limits, seed)
-        self.faults = Injector(self, device.name, random.Random(f"device faults {seed}"))
-        self.gids: list[bytes] = list(self.nic.link.gids)
-        """The GIDs that packets carry: 16 bytes each."""
-        self.gid_table = GidTable([GidRow(gid, wire_index=n) for n, gid in enumerate(self.gids)])
-        self.lid = 0
-        """0 on Ethernet."""
-        if self.config.is_infiniband:
-            self.lid = infiniband.lid_of(self.gids[0])
-            row = GidRow(infiniband.port_gid(self.lid), interface="", is_roce_v2=False)
-            self.gid_table = GidTable([row], infiniband.GID_ROWS)
-        self.pkeys = device.pkeys
-        with self.nic.engine() as engine:
-            engine.qps.pkeys = self.pkeys
-            device.watch.add(device.name, engine, self.faults)
-            has_engines = self.config.profile.has_engines
-            self.engines = NicEngines(engine, self.config.key_import) if has_engines else None
-        self.sanitizer: NicSanitizer | None = None
-        self.channels: dict[int, EventQueue[int]] = {}
-        """CQ index -> event queue of the CQ's completion channel."""
-        self.qp_events: dict[int, EventQueue[AsyncEvent]] = {}
-        """QP number -> asynchronous event queue of the QP's context."""
-        self.cq_events: dict[int, EventQueue[AsyncEvent]] = {}
-        """CQ index -> asynchronous event queue of the CQ's context."""
-        self.srq_events: dict[int, EventQueue[AsyncEvent]] = {}
-        """SRQ index -> asynchronous event queue of the SRQ's context."""
-        self.shared: dict[tuple[str, int], Any] = {}
-        """Objects that other contexts may import, by kind (``pd``, ``mr``, ``dm``) and handle."""
-        self.cmd_fd = memfd_create(device.name)
-        """The emulated command descriptor; any duplicate of it identifies this port."""
-        self.at_close: list[Callable[[], None]] = []
-        """Callbacks that stop other threads on this port after it has closed."""
-        self._member: NetworkMember | None = None
-        if self.lid or device.network:
-            self._member = NetworkMember(self.config.link_layer, device.network, self.gids[0])
-            self.at_close.append(self._member.close)
-        self._next_handle = 1
-        self._stopping = False
-        self.nic.on_cq_ready = self._on_cq_ready
-        self.nic.on_event = self.tell
-        self._thread = threading.Thread(target=self._drive, name=f"rdma {device.name}", daemon=True)
-        self._start()
-
-    def _start(self) -> None:
-        watch = self.device.watch
-        with self.nic.engine() as engine:
-            self.sanitizer = watch.sanitize(engine, MemoryCalls()) if self.config.sanitize else None
-            self.program = LocalProgram(self.nic, engine, watch, self.sanitizer)
-            """This process as the user of the port."""
-        self._thread.start()
-
-    @property
-    def is_open(self) -> bool:
-        """False once closed, and in a child that was forked with it."""
-        return not self.nic.closed
-
-    def engine(self) -> AbstractContextManager[RoceEngine]:
-        """Lock and yield the transport engine."""
-        return self.nic.engine()
-
-    @contextmanager
-    def settled_engine(self, owner: int = THIS_PROCESS) -> Iterator[RoceEngine]:
-        """Do as ``engine`` before a queue or a region changes: no payload of its owner is late."""
-        with self.engine() as engine:
-            if self.sanitizer is not None:
-                self.sanitizer.obey(Order.LAND_RANGE, owner)
-            yield engine
-
-    def start_faults(self) -> None:
-        """Begin the device faults of the configuration."""
-        self.faults.use(self.device.plan.faults)
-
-    def set_state(self, *, is_up: bool) -> None:
-        """Take the port up or down. Only ``faults`` calls this, and tells the contexts."""
-        self.nic.set_carrier(is_up=is_up and self.faults.is_present)
-
-    def set_presence(self) -> None:
-        """Follow the removal or the return of the device. A removed one loses all packets."""
-        self.set_state(is_up=self.faults.is_port_up)
-
-    def has_lost_packets(self) -> bool:
-        """Whether the plan has dropped a packet. This needs no lock."""
-        counters = self.nic.link.counters()
-        return any(counters.get(f"link_dropped_{way}") for way in ("sending", "receiving"))
-
-    def move_gids(self) -> None:
-        """Give all GIDs new indices. That of an InfiniBand port never moves."""
-        if not self.lid:
-            self.gid_table.move()
-
-    def require_neighbour(self, wire_gid: bytes) -> None:
-        """Raise ``NoNeighbourError`` if this Ethernet port's network lacks a GID."""
-        if self._member is not None and not self._member.reaches(wire_gid):
-            raise NoNeighbourError(
-                errno.ETIMEDOUT,
-                f"the peer is not on the network {self.device.network} of {self.device.name}; "
-                "use a device on the peer's network",
-            )
-
-    def route_by_lid(self, path: AddressHandle) -> AddressHandle:
-        """Return an InfiniBand path with the GID that packets carry, or raise ``VerbsError``.
-
-        A path that leads to no port gets a GID without a socket, so that its packets are lost.
-        """
-        assert self._member is not None
-        if path.port_num != PORT_NUM:
-            raise VerbsError(f"there is no port {path.port_num}; use port {PORT_NUM}")
-        if path.has_grh and path.sgid_index:
-            raise VerbsError(f"port {PORT_NUM} has no GID {path.sgid_index}; use GID 0")
-        if path.sl > infiniband.MAX_SL:
-            raise VerbsError(f"sl is {path.sl}; use 0 to {infiniband.MAX_SL}")
-        gid = infiniband.port_gid(path.dlid)
-        if 0 < path.dlid <= infiniband.MAX_LID and (not path.has_grh or path.dgid == gid):
-            wire_gid = infiniband.wire_gid_of(path.dlid, self.gids[0])
-            gid = wire_gid if self._member.reaches(wire_gid) else gid
-        return replace(path, dgid=gid, sgid_index=0)
-
-    def new_handle(self) -> int:
-        """A number that no other object of this port has."""
-        self._next_handle += 1
-        return self._next_handle
-
-    def new_pd(self) -> int:
-        """Return the number of a new protection domain, which is also its handle."""
-        return self.new_handle()
-
-    def udp_port_of(self, gid: bytes) -> int:
-        """Return the UDP port for frames to ``gid``: 4791, or the link's port for a local GID."""
-        link = self.nic.link
-        return link.udp_port if gid in link.gids else ROCE_V2_UDP_PORT
-
-    def _drive(self) -> None:
-        nic = self.nic
-        while not self._stopping:
-            _close_collected()
-            self.program.look_in_time()
-            if not nic.progress():
-                nic.wait(_IDLE_MS, -1)
-
-    def _on_cq_ready(self, cq: int) -> None:
-        channel = self.channels.get(cq)
-        if channel is not None:
-            channel.put(cq)
-
-    def tell(self, event: AsyncEvent) -> None:
-        """Pass the event of a queue to its context."""
-        listener = self._listeners(event).get(event.subject)
-        if listener is not None:
-            listener.put(event)
-
-    def _listeners(self, event: AsyncEvent) -> dict[int, EventQueue[AsyncEvent]]:
-        if event.event in _QP_EVENTS:
-            return self.qp_events
-        return self.srq_events if event.event in _SRQ_EVENTS else self.cq_events
-
-    def forget(self, listeners: dict[int, EventQueue[AsyncEvent]], subject: int) -> None:
-        """Unregister a closed QP, CQ or SRQ, and discard its pending asynchronous events."""
-        queue = listeners.pop(subject, None)
-        if queue is not None:
-            queue.discard(
-                lambda event: event.subject == subject and self._listeners(event) is listeners
-            )
-
-    def forget_cq(self, index: int) -> None:
-        """Unregister a closed CQ, and discard its asynchronous and completion events."""
-        self.forget(self.cq_events, index)
-        channel = self.channels.pop(index, None)
-        if channel is not None:
-            channel.discard(lambda ready: ready == index)
-
-    def close(self) -> None:
-        """Stop the thread and close the NIC."""
-        self.faults.close()
-        self._stopping = True
-        self.nic.close()
-        self._thread.join()
-        for end in self.at_close:
-            end()
-        os.close(self.cmd_fd)
-
-
 class Fabric:
     """The devices of one configuration."""
 
-    def __init__(self, config: FabricConfig) -> None:
-        self.watch = ForkedWatch(config.ignore)
+    def __init__(self, config: FabricConfig, journal: str = "") -> None:
+        self.watch = FamilyWatch(config.ignore, journal)
         self.devices = [RdmaDevice(index, config, self.watch) for index in range(config.devices)]
 
     def close(self) -> None:
@@ -350,13 +133,16 @@ _collected: deque[Closable] = deque()
 """Garbage-collected objects, which cannot be closed while their thread holds a NIC's lock."""
 
 
-def install(config: FabricConfig) -> Fabric | None:
-    """Install new devices for the process; return the previous fabric, which stays open."""
+def install(config: FabricConfig, journal: str = "") -> Fabric | None:
+    """Install new devices for the process; return the previous fabric, which stays open.
+
+    ``journal`` is the file in which a parent collects the findings.
+    """
     global _fabric
     if config.memlock_bytes != UNLIMITED:
         raise ConfigError("memlock_bytes: the pyverbs drop-in has no such limit; use kvlane run")
     with _lock:
-        before, _fabric = _fabric, Fabric(config)
+        before, _fabric = _fabric, Fabric(config, journal)
         return before
 
 
@@ -388,6 +174,13 @@ def open_ports() -> list[Port]:
     return list(_ports)
 
 
+def finish_sends() -> None:
+    """Wait for the sends that the sanitizer holds, whose races count without a poll too."""
+    for port in () if any(port.nic.is_held_here() for port in _ports) else open_ports():
+        if port.sanitizer is not None:
+            port.finish_sends(port.program.held_queue_pairs())
+
+
 def missed_faults(devices: Sequence[RdmaDevice], ports: Sequence[Port]) -> list[str]:
     """Return the devices' planned faults that have happened on none of their open ports."""
     planned = (fault.text for device in devices for fault in device.plan.faults)
@@ -417,41 +210,6 @@ def _close_collected() -> None:
         # No caller could handle an error, and another thread may have emptied the queue.
         with suppress(Exception):
             _collected.popleft().close()
-
-
-def _open_link(place: LinkPlace, config: FabricConfig) -> tuple[Link, Mtu]:
-    """Open a link. Linux may choose a UDP port that is too low for a LID."""
-    for _ in range(_TRIES_FOR_A_LID):
-        link, mtu, _where = open_link(place, ADDRESSING[config.addressing]())
-        if not config.is_infiniband or infiniband.lid_of(link.gids[0]):
-            return link, mtu
-        link.close()
-    raise ConfigError(f"listen: no free port gives a LID; write one above {infiniband.LID_OFFSET}")
-
-
-def _open_nic(device: RdmaDevice, limits: EngineLimits, seed: int) -> tuple[SoftNic, Mtu]:
-    """The NIC of a device, and the MTU of its port."""
-    config, index = device.config, device.index
-    in_child = bool(_left_to_parent)
-    place = LinkPlace(
-        config.link,
-        config.interface,
-        config.endpoint(index, in_child=in_child),
-        config.mtu_bytes,
-        config.batching,
-        config.switch,
-    )
-    link, mtu = _open_link(place, config)
-    parts = NicParts(
-        faults=device.plan.packets,
-        pcap=config.record_path(config.pcap, device.name, in_child=in_child),
-        trace=config.record_path(config.trace, device.name, in_child=in_child),
-        congestion_bps=config.congestion_bps,
-        dcqcn=config.dcqcn,
-        mtu=mtu,
-        limits=limits,
-    )
-    return assemble_nic(link, parts, seed), mtu
 
 
 def _before_fork() -> None:

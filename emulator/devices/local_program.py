@@ -43,8 +43,15 @@ class LocalProgram:
     """Names the program's callers, knows what it waits for, and tells the sanitizer of it."""
 
     def __init__(
-        self, nic: SoftNic, engine: RoceEngine, watch: DeviceWatch, sanitizer: NicSanitizer | None
+        self,
+        nic: SoftNic,
+        engine: RoceEngine,
+        watch: DeviceWatch,
+        sanitizer: NicSanitizer | None,
+        *,
+        is_strict: bool,
     ) -> None:
+        self._is_strict = is_strict
         self._nic, self._engine, self._watch, self._sanitizer = nic, engine, watch, sanitizer
         self._pollers: dict[int, int] = {}
         self._sleepers: dict[int, int] = {}
@@ -78,6 +85,10 @@ class LocalProgram:
             with self._nic.engine():
                 self._sanitizer.obey(Order.RELEASE, THIS_PROCESS, self.origin())
 
+    def held_queue_pairs(self) -> list[int]:
+        """Return the queue pairs whose sends wait for a poll."""
+        return [int(index) for index in np.flatnonzero(self._engine.qps.used.held_until)]
+
     def after_poll(self, cq: int, count: int) -> None:
         """Put the payload of ``count`` polled completions in place."""
         number = self._engine.cqs.number(cq)
@@ -106,15 +117,16 @@ class LocalProgram:
         self._sleepers.pop(number, None)
 
     def note_lost(self, address: int, nbytes: int, *, is_unmapped: bool) -> bool:
-        """Show the sanitizer memory that is unmapped or freed; return whether a region is in it."""
-        if self._sanitizer is None:
+        """Mark the regions in memory that is unmapped or freed; return whether there are any."""
+        if self._sanitizer is None and not (is_unmapped and self._is_strict):
             return False
         with self._nic.lock:
             regions = self._engine.regions
             used = regions.used[(regions.used.key != 0) & (regions.used.kind == MR_REGION)]
             offsets = address - (used.host_addr & ADDRESS_MASK)
-            if is_unmapped:
+            if is_unmapped and self._sanitizer is not None:
                 self._sanitizer.obey(Order.DROP_RANGE, THIS_PROCESS | address, nbytes)
+            if is_unmapped:
                 are_lost = (offsets < used.length) & (offsets + nbytes > 0)
             else:
                 are_lost = (offsets <= 0) & (offsets + nbytes >= used.length)

@@ -39,6 +39,15 @@ def verdict_options[F: Callable[..., Any]](command: F) -> F:
     return command
 
 
+def print_findings(log_level: int) -> None:
+    """Have the emulator's log go to standard error, apart from that of the program."""
+    handler, log = logging.StreamHandler(), logging.getLogger("emulator")
+    handler.setFormatter(logging.Formatter("kvlane: %(message)s"))
+    log.addHandler(handler)
+    log.setLevel(log_level)
+    log.propagate = False
+
+
 class DeviceUse(NamedTuple):
     """The use of a run's devices: opens, requests, and faults that never happened."""
 
@@ -58,12 +67,8 @@ class Verdict:
     summary: TextIO | None
 
     def print_findings(self) -> None:
-        """Have the emulator's log go to standard error, apart from that of the program."""
-        handler, log = logging.StreamHandler(), logging.getLogger("emulator")
-        handler.setFormatter(logging.Formatter("kvlane: %(message)s"))
-        log.addHandler(handler)
-        log.setLevel(logging.ERROR if self.quiet else logging.WARNING)
-        log.propagate = False
+        """Have the findings printed, unless the run is quiet."""
+        print_findings(logging.ERROR if self.quiet else logging.WARNING)
 
     def exit_code(self, watch: DeviceWatch, use: DeviceUse, status: int) -> int:
         """Print and write the summary of a program's status, which is negative for a signal."""

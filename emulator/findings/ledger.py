@@ -33,6 +33,8 @@ class _Place:
     count: int = 0
     is_ignored: bool = False
     acts: list[dict[str, Any]] = field(default_factory=list)
+    unseen_by: set[int] = field(default_factory=set)
+    """The callers and their ancestors that have not taken the latest finding, and 0."""
 
     def text(self) -> str:
         lines = [self.line]
@@ -86,6 +88,7 @@ class Findings:
                 key, source, acts = reason.kind, (reason.kind, "", ()), []
             entry = self._places.setdefault(key, _Place(reason.kind, line))
             entry.count += 1
+            entry.unseen_by.update([0], *((each.pid, *each.ancestors) for _, each in acts))
             if entry.count > 1:
                 return
             if any(isinstance(frame, CodeAddress) for _, each in acts for frame in each.frames):
@@ -140,6 +143,13 @@ class Findings:
     def texts(self, *, of_waits: bool = False) -> list[str]:
         """Return the first finding of each kind and place as it was logged, or else the notes."""
         return [each.text() for each in self._shown(of_waits=of_waits)]
+
+    def take_unseen(self, pid: int = 0) -> list[str]:
+        """Return the texts with a new finding of a process or its descendants; 0 stands for all."""
+        places = [each for each in self._shown(of_waits=False) if pid in each.unseen_by]
+        for each in places:
+            each.unseen_by.discard(pid)
+        return [each.text() for each in places]
 
     def counts(self) -> list[tuple[str, int]]:
         """Return each of ``texts`` with the number of its findings so far."""

@@ -17,6 +17,7 @@ _COMMAND_CHARACTERS = 200
 _LOOKUP_S = 30
 _LIBC = "libc.so.6"
 _TOOLS = ("libibverbs.so", "librdmacm.so", "libkvlane-unmaps.so", "libasan.so")
+_PYTHON = re.compile(r"/(pyverbs/.*|(lib)?python[^/]*)$")
 _INLINE_VERB = re.compile(r"^_*ibv_|/(infiniband/|rdma/rdma_)verbs\.h:")
 """The functions of rdma-core's headers, which stand between a program and each verb."""
 _LINE = re.compile(r"(?P<function>.*)\n(?P<line>.*:[1-9]\d*)(?: \(discriminator \d+\))?")
@@ -36,6 +37,7 @@ class Origin(NamedTuple):
     command: str
     frames: tuple[CodeAddress | str, ...]
     """The innermost comes first. Python's frames are text already."""
+    ancestors: tuple[int, ...] = ()
 
     def source_lines(self) -> list[str]:
         """Describe the frames, up to the C library's. For compiled code this starts processes."""
@@ -56,11 +58,25 @@ def command_of(pid: int) -> str:
     return plain_text(" ".join(words).strip()[:_COMMAND_CHARACTERS])
 
 
-def code_addresses(text: str) -> Iterator[CodeAddress]:
-    """Read the C libraries' lines, each with an offset in hex and a module."""
+def ancestors_of(pid: int) -> Iterator[int]:
+    """Yield a process's parent, the parent of that, and so on."""
+    with suppress(OSError):
+        while pid := int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1]):
+            yield pid
+
+
+def frames_of(text: str) -> Iterator[CodeAddress | str]:
+    """Read the C libraries' lines: Python's frames, and those with an offset in hex and a module.
+
+    Python's frames take the place of the interpreter's and of pyverbs' own.
+    """
+    python_frames = re.findall(r"^py (.+)\n", text, re.MULTILINE)
     for found in re.finditer(r"^([0-9a-f]+) (.+)\n", text, re.MULTILINE):
+        if python_frames and _PYTHON.search(found[2]):
+            break
         if not Path(found[2]).name.startswith(_TOOLS):
             yield CodeAddress(found[2], int(found[1], 16))
+    yield from python_frames
 
 
 def _source_lines(address: CodeAddress) -> list[str]:

@@ -35,6 +35,9 @@ _PROGRESS_FIELDS = ("sq_head", "sq_tail", "una_psn", "rq_tail", "expected_psn")
 class DeviceWatch:
     """Must outlive its devices. They call it with their lock held."""
 
+    has_joined = False
+    """Whether the run has begun in a parent, of which this process is no fork."""
+
     def __init__(self, ignore: str = "") -> None:
         self.findings = Findings(ignore)
         self._names: dict[RoceEngine, str] = {}

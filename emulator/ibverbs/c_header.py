@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from emulator.devices import granting
 from emulator.devices.attributes import CLOCK_KHZ, OPCODES, DeviceAttributes
 from emulator.devices.config import MAX_DEVICES
+from emulator.devices.early_destroy import LARGE_BYTES, LONG_SENT_NS, LargeSend
+from emulator.devices.send_slots import ALL_OPERATIONS
 from emulator.engines import state as engines
-from emulator.ibverbs import granting, layout, qp_words, removal
-from emulator.ibverbs.early_destroy import LargeSend
-from emulator.ibverbs.send_slots import ALL_OPERATIONS
+from emulator.ibverbs import layout, qp_words, removal
 from emulator.ibverbs.state import LoginKind
 from emulator.injection.injector import NO_QP
 from emulator.injection.plan import Verb
@@ -98,9 +99,11 @@ def _macros() -> dict[str, object]:
         "ALL_OPERATIONS": f"({ALL_OPERATIONS})",
         "CONTEXT_FAILED": removal.CONTEXT_FAILED,
         "CONTEXT_REMOVED": removal.CONTEXT_REMOVED,
+        "LARGE_BYTES": LARGE_BYTES,
+        "LONG_SENT_NS": LONG_SENT_NS,
         "LARGE_SEND_WORDS": len(LargeSend._fields),
         "NO_QP": f"({NO_QP})",
-        "EACH_DEVICE_FIELD(DO)": _each(list(granting.device_attributes())),
+        "EACH_DEVICE_FIELD(DO)": _each(list(granting.device_attributes(layout.LIMITS))),
         "PATH_WORDS": qp_words.PATH_WORDS,
         "QP_WORDS": len(qp_words.QP_FIELDS) + qp_words.PATH_WORDS,
         "EACH_QP_FIELD(DO)": _each(qp_words.QP_FIELDS),

@@ -10,8 +10,9 @@ from contextlib import suppress
 
 import numpy as np
 
+from emulator.devices import granting
 from emulator.devices.event_queue import EventQueue
-from emulator.ibverbs import granting, layout
+from emulator.ibverbs import layout
 from emulator.ibverbs.handles import busy, require, require_to_destroy
 from emulator.ibverbs.port import ProgramPort, shared_memory
 from emulator.ibverbs.requests import Reply

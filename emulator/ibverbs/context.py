@@ -11,23 +11,24 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import astuple
 from typing import Any
 
+from emulator.devices import granting
+from emulator.devices.early_destroy import LargeSend, report_early_destroy
 from emulator.devices.event_queue import EventQueue
+from emulator.devices.send_slots import send_slot
 from emulator.engines.keys import WRAPPED
 from emulator.findings.ledger import Findings
 from emulator.findings.queues import full_queue, stuck_send_queue
 from emulator.findings.races import poisoned_buffer
 from emulator.findings.reasons import Act, Reason
 from emulator.findings.waits import unacknowledged_events
-from emulator.ibverbs import granting, layout, qp_words, removal
+from emulator.ibverbs import layout, qp_words, removal
 from emulator.ibverbs.completion_queues import ProgramCqs
-from emulator.ibverbs.early_destroy import LargeSend, report_early_destroy
 from emulator.ibverbs.handles import busy, require, require_to_destroy
 from emulator.ibverbs.mkeys import ProgramMkeys
 from emulator.ibverbs.pinned_memory import PinnedMemory, pinned_bytes
 from emulator.ibverbs.port import ProgramPort, shared_memory
 from emulator.ibverbs.program_waits import ProgramWaits
 from emulator.ibverbs.requests import ORIGIN, Reply
-from emulator.ibverbs.send_slots import send_slot
 from emulator.injection.injector import NO_QP
 from emulator.injection.plan import VERBS, Verb
 from emulator.roce.attributes import AddressHandle, QpCaps, QpMask
@@ -112,8 +113,8 @@ class ProgramContext:
         gids = port.gid_table
         words = [int(port.mtu), gids.length, gids.rows_in_reach, self._profile.is_strict, port.lid]
         words += [self.mkeys is not None, port.config.key_import == WRAPPED]
-        attributes = granting.device_attributes(self._profile) | {"max_pkeys": len(port.pkeys)}
-        words += attributes.values()
+        attributes = granting.device_attributes(port.limits, self._profile)
+        words += (attributes | {"max_pkeys": len(port.pkeys)}).values()
         return Reply(words, [page_fd, *lent, *more_fds])
 
     def admit(self, request: str, words: Sequence[int]) -> None:
@@ -447,8 +448,7 @@ class ProgramContext:
         wanted, operations = QpCaps(*sizes[:-1]), sizes[-1]
         caps = granting.caps_of(wanted, has_srq=srq >= 0, profile=self._profile)
         slot = send_slot(QpType(kind), operations, wanted)
-        if self._profile.is_strict:
-            caps = granting.within_slots(caps, slot, self._profile)
+        caps = granting.within_slots(caps, slot, self._profile)
         require(pd, self._pds, "protection domain")
         require(srq, {-1, *self._srqs}, "shared receive queue")
         for cq in send_cq, recv_cq:
@@ -467,11 +467,7 @@ class ProgramContext:
         if unknown := mask & ~sum(QpMask):
             raise VerbsError(f"the mask's bits {unknown:#x} are not emulated; leave them out")
         new = qp_words.attributes_of(self._port, QpMask(mask), words)
-        port = self._port
-        for warning in granting.fit(
-            new, QpMask(mask), port.mtu, self._profile, has_partitions=bool(port.lid)
-        ):
-            port.warn_once(warning)
+        self._port.fit(new, QpMask(mask))
         given = new.ah
         if mask & QpMask.AV:
             new.ah = self._port.on_the_wire(given)
@@ -496,7 +492,7 @@ class ProgramContext:
     def on_destroy_qp(self, index: int, *large_send: int) -> None:
         """Free a queue pair, with its completions and events."""
         require_to_destroy(index, self._qps, "queue pair")
-        report_early_destroy(self._port, self._findings, index, LargeSend(*large_send))
+        report_early_destroy(self._port, index, LargeSend(*large_send), ORIGIN.get())
         self._port.finish_sends([index])
         self._destroy_qp(index)
 

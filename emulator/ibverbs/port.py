@@ -6,49 +6,32 @@ import logging
 import mmap
 import os
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
-from functools import lru_cache, partial
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
-from emulator.devices.config import ADDRESSING
-from emulator.devices.fabric import Port, RdmaDevice
+from emulator.devices.device_addresses import Address
+from emulator.devices.fabric import RdmaDevice
+from emulator.devices.port import Port
 from emulator.findings.watch import LOOK_EVERY_S
 from emulator.ibverbs import _bridge_kernels as kernels
 from emulator.ibverbs import _payload_kernels as payload
 from emulator.ibverbs import layout, state
-from emulator.ibverbs.device_addresses import Address, DeviceAddresses
-from emulator.ibverbs.ipv4_gids import virtual_gid_of
 from emulator.ibverbs.program_waits import ProgramWaits
 from emulator.ibverbs.requests import ORIGIN
 from emulator.link.calls import LinkCalls, calls_of
-from emulator.nic.gid_table import GidTable
-from emulator.nic.infiniband import port_gid
-from emulator.nic.links import UDP
-from emulator.roce.attributes import AddressHandle
 from emulator.roce.engine import RoceEngine
 from emulator.sanitizer.nic_sanitizer import MemoryCalls
 from emulator.wire.frames import Burst, Link
-from emulator.wire.gid import gid_halves, gid_ip
 from kvlane.base.system.descriptors import memfd_create
 from kvlane.base.system.processors import keep_apart
 from kvlane.kernels.native import records
 from kvlane.kernels.native.calls import Callbacks
-from kvlane.transport.verbs.enums import QpState
-from kvlane.transport.verbs.records import RecordArray, new_records
+from kvlane.transport.verbs.records import new_records
 
 _log = logging.getLogger(__name__)
-_REMEMBERED_WARNINGS = 256
-_STALL_S = 0.1
-"""A disconnect waits so long for a peer that acknowledges nothing."""
-_UNSENT_STALL_S = 1.0
-"""The same wait while packets are still unsent. A port waits that long in vain only once, since a
-program may have many queue pairs to a dead peer."""
-_LOOK_EVERY_S = 0.0002
 _LONGEST_BACKOFF_NS = 4096 << 17
 """The back-off outlasts a peer's wait for a processor. Programs that choose a timeout beyond these
 537 ms expect a dead peer to show at about the nominal time."""
@@ -63,13 +46,6 @@ def shared_memory(nbytes: int) -> tuple[int, Any]:
     except OSError:
         os.close(fd)
         raise
-
-
-def _are_sending(qps: RecordArray, ends: NDArray[np.int64]) -> NDArray[np.bool_]:
-    """Mark the queue pairs with a send before their end, for which the peer may be ready."""
-    are_ready = (qps.state == QpState.RTS) & (qps.met_rnr == 0)
-    sending: NDArray[np.bool_] = are_ready & (qps.sq_head < ends)
-    return sending
 
 
 class Bridge:
@@ -121,13 +97,9 @@ class ProgramPort(Port):
     limits = layout.LIMITS
 
     def __init__(self, device: RdmaDevice, machine: Sequence[Address] = ()) -> None:
-        """``machine`` has the addresses of which the device takes its share."""
-        self._machine = machine
-        self.siblings: Sequence[ProgramPort] = [self]
-        """The ports of the run."""
         self.on_change: Callable[[], None] = lambda: None
         """Called after a change of the port's state or GIDs."""
-        super().__init__(device)
+        super().__init__(device, machine)
 
     @property
     def shown_gids(self) -> list[bytes]:
@@ -138,17 +110,10 @@ class ProgramPort(Port):
         self.bridge = bridge = Bridge()
         self.faults.calls = bridge.page["calls"][0]
         self.faults.due = bridge.page["due"][0]
-        self._has_lost_sends = False
         self.on_fault: dict[int, Callable[[RoceEngine], None]] = {}
         """Context index -> the function that gives the context up after a failed copy."""
         self.waits: dict[int, ProgramWaits] = {}
         """Context index -> its waits, which the port's thread watches."""
-        self.warn_once = lru_cache(_REMEMBERED_WARNINGS)(partial(_log.warning, "%s"))
-        """Logs a text unless it was logged lately: a program may repeat it for each queue pair."""
-        index = self.device.index
-        self.addresses = DeviceAddresses.of(self.config, index, self.gids, self._machine)
-        if not self.lid:
-            self.gid_table = GidTable(self.addresses.rows, self.config.profile.gid_rows)
         record, calls = bridge.record, self.nic.calls
         record.nic, record.wanted = calls.context, calls.wanted
         record.nic_progress, record.nic_sleep = calls.progress, calls.sleep
@@ -186,39 +151,6 @@ class ProgramPort(Port):
         super().move_gids()
         self.on_change()
 
-    def _wire_gid(self, gid: bytes) -> bytes:
-        """A GID of the machine names a device of this run, since other runs have it too."""
-        for port in self.siblings:
-            if gid in port.addresses.machine_gids:
-                return port.gids[0]
-        return virtual_gid_of(gid)
-
-    def on_the_wire(self, path: AddressHandle) -> AddressHandle:
-        """Return a program's path with the GIDs and the UDP port that packets carry."""
-        if self.lid:
-            routed = self.route_by_lid(path)
-            if routed.dgid == port_gid(path.dlid):
-                gid = f" and the GID {gid_ip(path.dgid)}" if path.has_grh else ""
-                self.warn_once(
-                    f"no port on the network of {self.device.name} has the LID {path.dlid}{gid}, "
-                    "so packets to it are lost; correct the path, or use another device"
-                )
-            return routed
-        if not self.config.gids_are_addresses:
-            path = replace(path, dgid=self._wire_gid(path.dgid))
-        self.require_neighbour(path.dgid)
-        source = self.gid_table.rows.get(path.sgid_index)  # it may just have moved
-        wire_index = 0 if source is None else source.wire_index
-        path = replace(path, sgid_index=wire_index, udp_port=self.udp_port_of(path.dgid))
-        kind = self.config.addressing
-        socket = ADDRESSING[kind]().socket_address(*gid_halves(path.dgid), path.udp_port)
-        if self.config.link == UDP and socket is None:
-            self.warn_once(
-                f"no device with {kind} addressing has the GID {gid_ip(path.dgid)}, so packets to "
-                "it are lost; give both ends the same --addressing and a GID index that exists"
-            )
-        return path
-
     def use_link(self, link: Link) -> None:
         """Replace the link by one on the same socket, such as a wrapper that injects faults."""
         with self.nic.lock:
@@ -238,27 +170,6 @@ class ProgramPort(Port):
             kernels.publish_results(self.bridge.address)
             yield engine
             kernels.publish_results(self.bridge.address)
-
-    def finish_sends(self, indices: Collection[int]) -> None:
-        """Wait until the sends that these queue pairs have now are complete, or have stalled.
-
-        A card completes a megabyte within the time of a control call, and this NIC does not.
-        """
-        chosen = list(indices)
-        with self.engine() as engine:
-            qps = engine.qps.table[chosen]
-        ends = qps.sq_tail
-        moved_s = time.monotonic()
-        while (sending := _are_sending(qps, ends)).any() and self.is_open:
-            is_patient = (sending & (qps.sq_next < ends)).any() and not self._has_lost_sends
-            time.sleep(_LOOK_EVERY_S)
-            before = qps
-            qps = engine.qps.table[chosen]  # a copy without the lock, which would stop the NIC
-            if (qps.una_psn != before.una_psn)[sending].any():
-                moved_s = time.monotonic()
-            elif time.monotonic() - moved_s > (_UNSENT_STALL_S if is_patient else _STALL_S):
-                self._has_lost_sends |= bool(is_patient)
-                return
 
     def explain_waits(self) -> None:
         """Add notes on what the programs that still run wait for."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import fields
 
-from emulator.devices.fabric import PORT_NUM
-from emulator.ibverbs.granting import ProbedLimitError
+from emulator.devices.granting import ProbedLimitError
+from emulator.devices.port import PORT_NUM
 from emulator.ibverbs.port import ProgramPort
 from emulator.roce.attributes import AddressHandle, QpAttributes, QpMask
 from emulator.wire.gid import gid_halves, gid_of_halves
@@ -26,7 +26,7 @@ def path_of(port: ProgramPort, words: Sequence[int]) -> AddressHandle:
     is_global, high, low, *rest = words
     given = dict(zip(_PATH_FIELDS, rest, strict=True))
     given["flow_label"] &= 0xF_FFFF  # UCX also sets the 12 bits above the label
-    if port.lid:  # ``route_by_lid`` checks the rest
+    if port.lid:  # ``on_the_wire`` checks the rest
         if not is_global:  # the GRH's fields may hold anything
             given |= dict.fromkeys(ROUTE_FIELDS, 0)
             high = low = 0

@@ -6,7 +6,7 @@ import json
 from collections.abc import Sequence
 
 from emulator.devices.attributes import DeviceAttributes
-from emulator.devices.fabric import PORT_NUM
+from emulator.devices.port import PORT_NUM
 from emulator.ibverbs.port import ProgramPort
 from emulator.nic.infiniband import SM_LID
 

@@ -16,8 +16,8 @@ from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from typing import NamedTuple, Protocol
 
+from emulator.devices.granting import ProbedLimitError
 from emulator.findings.ledger import Findings
-from emulator.ibverbs.granting import ProbedLimitError
 from emulator.ibverbs.layout import MAX_WORDS, NAME_BYTES
 from emulator.injection.injector import InjectedError
 from emulator.nic.networks import NEIGHBOUR_TIMEOUT_MS, NoNeighbourError

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import array
 import logging
 import os
 import secrets
@@ -14,15 +15,15 @@ from contextlib import ExitStack, suppress
 from functools import partial
 
 from emulator.devices.config import IPV4, FabricConfig
+from emulator.devices.device_addresses import machine_addresses
 from emulator.devices.fabric import RdmaDevice, missed_faults
 from emulator.devices.verdict import DeviceUse
 from emulator.findings.ledger import Findings
-from emulator.findings.origins import Origin, code_addresses, command_of
+from emulator.findings.origins import Origin, ancestors_of, command_of, frames_of
 from emulator.findings.reasons import Reason
 from emulator.findings.watch import DeviceWatch
 from emulator.ibverbs import libraries
 from emulator.ibverbs.context import ProgramContext, can_reach
-from emulator.ibverbs.device_addresses import machine_addresses
 from emulator.ibverbs.device_files import device_files, write_states
 from emulator.ibverbs.pinned_memory import PinnedMemory
 from emulator.ibverbs.port import ProgramPort
@@ -45,6 +46,7 @@ from kvlane.limits import ROCE_V2_UDP_PORT
 
 _log = logging.getLogger(__name__)
 _RETRY_S = 0.5
+_FINDINGS_BYTES = 32 << 10
 _UNCHOSEN = Reason(
     "no_device_opened",
     "a program has listed the devices, but none has opened one",
@@ -127,8 +129,14 @@ class _Visitor:
 
     def on_name_origin(self, *words: int) -> None:
         pid, _ = peer_of(self._channel)
-        frames = tuple(code_addresses(text_of(words)))
-        self._findings.name_origin(ORIGIN.get(), Origin(pid, command_of(pid), frames))
+        frames, ancestors = tuple(frames_of(text_of(words))), tuple(ancestors_of(pid))
+        self._findings.name_origin(ORIGIN.get(), Origin(pid, command_of(pid), frames, ancestors))
+
+    def on_take_findings(self) -> Reply:
+        """Return the text of the new findings of the caller and its descendants, for pytest."""
+        texts = self._findings.take_unseen(peer_of(self._channel)[0])
+        text = os.fsencode("\n".join(texts))[:_FINDINGS_BYTES]
+        return Reply(array.array("q", text + bytes(-len(text) % 8)))
 
     def on_open_device(self, index: int, spare_word: int) -> Reply:
         pid, _ = peer_of(self._channel)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import runpy
 import signal
 import sys
+import threading
 import time
 from dataclasses import dataclass
 from types import ModuleType
@@ -19,7 +21,7 @@ from emulator.devices.fabric_options import fabric_config, fabric_options
 from emulator.devices.verdict import DeviceUse, Verdict, verdict_options
 from emulator.findings.reasons import Reason
 from emulator.nic.links import RAW, LinkPlace, open_link
-from emulator.pyverbs.loader import installed
+from emulator.pyverbs.loader import installed, remove_folders
 from kvlane.errors import ConfigError
 from kvlane.kernels.jit import JIT_ENABLED
 from kvlane.kernels.jit.ahead import compile_sets
@@ -65,7 +67,7 @@ def _parse(
 ) -> _Run:
     """Run PROGRAM, written for pyverbs, on emulated devices of this process.
 
-    Imports of pyverbs resolve to the emulator, in the program and in the children it forks.
+    Imports of pyverbs resolve to the emulator, in the program and in its children.
     Programs in several processes reach each other by the GIDs of their devices.
     """
     if module is None and code is None and not words:
@@ -125,10 +127,11 @@ def _execute(run: _Run) -> None:
 def _execute_and_judge(run: _Run) -> None:
     """Run the program, and end as ``kvlane run`` does. Its forked children keep their statuses."""
     pid, own, exit_at_once = os.getpid(), fabric.current(), os._exit
-    forks: list[bool] = []
     verdicts: list[int] = []
 
     def exit_code(status: int) -> int:
+        if status >= 0:
+            fabric.finish_sends()
         ports = [port for port in fabric.open_ports() if port.device in own.devices]
         for port in ports if status < 0 else ():
             port.program.explain_waits()
@@ -136,10 +139,11 @@ def _execute_and_judge(run: _Run) -> None:
             return status
         if verdicts:  # the program ends once more, in a thread or an exit handler
             return status or verdicts[0]
+        remove_folders()
         requests = sum(port.program.requests for port in ports)
         missed = fabric.missed_faults(own.devices, ports)
-        unopened = _UNOPENED if own.devices and not forks else None
-        use = DeviceUse(len(ports), requests, missed, unopened)
+        opened = len(ports) + own.watch.findings.opened_by_children()
+        use = DeviceUse(opened, requests, missed, _UNOPENED if own.devices else None)
         verdicts.append(run.verdict.exit_code(own.watch, use, status))
         return verdicts[0]
 
@@ -155,9 +159,7 @@ def _execute_and_judge(run: _Run) -> None:
         signal.signal(number, signal.SIG_DFL)
         signal.raise_signal(number)
 
-    os.register_at_fork(after_in_parent=lambda: forks.append(True))
     os._exit = judge_and_exit
-    run.verdict.print_findings()
     if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
         signal.signal(signal.SIGTERM, end_by_signal)
     try:
@@ -169,7 +171,16 @@ def _execute_and_judge(run: _Run) -> None:
     except BaseException as error:
         exit_code(-signal.SIGINT if isinstance(error, KeyboardInterrupt) else 1)
         raise
+    _await_workers()
     sys.exit(exit_code(0))
+
+
+def _await_workers() -> None:
+    """Wait for the threads and processes for which the interpreter would, at its exit."""
+    threading._shutdown()  # type: ignore[attr-defined]
+    for child in multiprocessing.active_children():
+        if not child.daemon:
+            child.join()
 
 
 def _split(words: list[str]) -> list[str]:
@@ -194,7 +205,8 @@ def main() -> None:
         _require_link(run.config)
         if JIT_ENABLED:
             _compile_kernels(run.config)
-        with installed(run.config):
+        run.verdict.print_findings()
+        with installed(run.config, fails_tests=True):
             _execute_and_judge(run)
 
 

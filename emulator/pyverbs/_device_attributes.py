@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from typing import Any
 
+from emulator.devices import granting
 from emulator.devices.attributes import CLOCK_KHZ, DeviceAttributes
-from emulator.devices.fabric import Port, RdmaDevice
+from emulator.devices.fabric import RdmaDevice
+from emulator.devices.port import Port
 from emulator.nic.infiniband import SM_LID
 from emulator.pyverbs import _device_names as names
 from emulator.pyverbs import libibverbs_enums as e
@@ -13,7 +16,6 @@ from emulator.pyverbs._structure import text_lines
 from emulator.pyverbs.utils import be64toh, gid_str
 from kvlane.transport.verbs.enums import Mtu
 
-GID_TABLE_LENGTH = 16
 NUM_COMP_VECTORS = 1
 MAX_DM_BYTES = 256 * 1024
 """Total memory of one device, as on ConnectX."""
@@ -39,24 +41,9 @@ class DeviceAttr(DeviceAttributes):
         """The attributes of an emulated device."""
         # In network byte order, as the C structure has them.
         guid = be64toh(device.guid)
-        own = cls(node_guid=guid, sys_image_guid=guid, max_pkeys=len(device.pkeys))
-        profile = device.config.profile
-        if not profile.is_strict:
-            return own
-        return replace(
-            own,
-            vendor_id=profile.vendor_id,
-            vendor_part_id=profile.vendor_part_id,
-            max_qp_wr=profile.max_wr,
-            max_srq_wr=profile.max_wr,
-            max_cqe=profile.max_cqe,
-            max_sge=profile.max_sge,
-            max_sge_rd=profile.max_sge,
-            max_srq_sge=profile.max_sge,
-            max_qp_rd_atom=profile.max_rd_atomic,
-            max_qp_init_rd_atom=profile.max_rd_atomic,
-            max_res_rd_atom=profile.max_rd_atomic * own.max_qp,
-        )
+        numbers: dict[str, Any] = granting.device_attributes(Port.limits, device.config.profile)
+        numbers["max_pkeys"] = len(device.pkeys)
+        return cls(**numbers, node_guid=guid, sys_image_guid=guid)
 
     def __str__(self) -> str:
         lines: list[tuple[str, object]] = []
@@ -192,7 +179,7 @@ class PortAttr:
     state: int = int(e.ibv_port_state.IBV_PORT_ACTIVE)
     max_mtu: int = int(max(Mtu))
     """The largest configurable MTU; ``active_mtu`` is the configured one."""
-    gid_tbl_len: int = GID_TABLE_LENGTH
+    gid_tbl_len: int = 0
     port_cap_flags: int = int(
         e.ibv_port_cap_flags.IBV_PORT_CM_SUP | e.ibv_port_cap_flags.IBV_PORT_IP_BASED_GIDS
     )
@@ -224,6 +211,7 @@ class PortAttr:
             state=cls.state if is_up else int(e.ibv_port_state.IBV_PORT_DOWN),
             phys_state=_LINK_UP if is_up else _POLLING,
             active_mtu=active_mtu,
+            gid_tbl_len=port.gid_table.length,
             bad_pkey_cntr=counters["rx_bad_pkey"] & 0xFFFFFFFF,
             qkey_viol_cntr=counters["rx_bad_qkey"] & 0xFFFFFFFF,
         )

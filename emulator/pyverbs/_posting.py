@@ -8,12 +8,13 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from emulator.devices.attributes import OPCODES
-from emulator.devices.fabric import Port
+from emulator.devices.port import Port
 from emulator.injection.injector import InjectedError
 from emulator.pyverbs._structure import signed64
 from emulator.pyverbs.libibverbs_enums import ibv_qp_create_send_ops_flags
 from emulator.pyverbs.pyverbs_error import PyverbsRDMAError
 from emulator.pyverbs.wr import Element, RecvWR, SendWR
+from emulator.roce.attributes import QpCaps
 from emulator.roce.engine import RoceEngine
 from emulator.roce.state import RQE, WQE
 from emulator.wire.gid import gid_halves
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 
 _O = WrOpcode
 _WITH_IMMEDIATE = (_O.RDMA_WRITE_WITH_IMM, _O.SEND_WITH_IMM)
-_INLINE_OPCODES = (*_WITH_IMMEDIATE, _O.RDMA_WRITE, _O.SEND)
+WITH_PAYLOAD = (*_WITH_IMMEDIATE, _O.RDMA_WRITE, _O.SEND)
 
 
 _OPERATION_BITS: dict[int, int] = {
@@ -127,8 +128,8 @@ def refuse_elements(wr: SendWR | RecvWR, max_sge: int) -> int:
     return 0 if 0 <= wr.num_sge <= min(max_sge, len(wr.elements)) else errno.EINVAL
 
 
-def refuse_send(wr: SendWR, kind: int, max_sge: int, max_inline_bytes: int) -> int:
-    """Check a send work request; return an errno, or 0 if it is valid."""
+def refuse_send(wr: SendWR, kind: int, caps: QpCaps, too_large: int) -> int:
+    """Return 0 for a valid send, else an errno: ``too_large`` if it exceeds ``caps``."""
     if wr.opcode not in OPCODES[kind] or (kind == QpType.UD and wr.ah is None):
         return errno.EINVAL
     if wr.opcode == WrOpcode.BIND_MW and (wr.window is None or wr.window.type != MwType.TYPE_2):
@@ -138,9 +139,11 @@ def refuse_send(wr: SendWR, kind: int, max_sge: int, max_inline_bytes: int) -> i
     # The inline limit does not apply to the 8 bytes of an ATOMIC WRITE.
     if wr.send_flags & SendFlags.INLINE and wr.opcode != WrOpcode.ATOMIC_WRITE:
         length = sum(element.length for element in wr.elements[: wr.num_sge])
-        if wr.opcode not in _INLINE_OPCODES or length > max_inline_bytes:
+        if wr.opcode not in WITH_PAYLOAD:
             return errno.EINVAL
-    return refuse_elements(wr, max_sge)
+        if length > caps.max_inline_data:
+            return too_large
+    return refuse_elements(wr, caps.max_send_sge) and too_large
 
 
 def join_records(records: Sequence[Any]) -> RecordArray:

@@ -3,17 +3,29 @@
 from __future__ import annotations
 
 import errno
-from dataclasses import asdict, dataclass
+import time
+from copy import deepcopy
+from dataclasses import asdict, dataclass, fields
+from functools import partial
 from typing import ClassVar
 
+from emulator.devices import granting
 from emulator.devices.attributes import OPCODES
+from emulator.devices.early_destroy import (
+    LARGE_BYTES,
+    LONG_SENT_NS,
+    LargeSend,
+    report_early_destroy,
+)
+from emulator.devices.send_slots import ALL_OPERATIONS, send_slot
 from emulator.injection.plan import Verb
 from emulator.pyverbs import _c_interface, _posting
 from emulator.pyverbs import libibverbs_enums as e
 from emulator.pyverbs._qp_attributes import QPAttr, QPCap, QPInitAttr, QPInitAttrEx
+from emulator.pyverbs._strict import require_slots
 from emulator.pyverbs._structure import PlainObject, read_only, text_lines, u32
 from emulator.pyverbs.addr import AHAttr
-from emulator.pyverbs.base import Dependents, DeviceQueue, not_supported, verbs_errors
+from emulator.pyverbs.base import Dependents, DeviceQueue, explained, not_supported, verbs_errors
 from emulator.pyverbs.cq import CQ, CQEX
 from emulator.pyverbs.device import Context
 from emulator.pyverbs.mr import MW, MWBind
@@ -23,14 +35,15 @@ from emulator.pyverbs.srq import SRQ
 from emulator.pyverbs.utils import qp_state_to_str, qp_type_to_str
 from emulator.pyverbs.wr import RecvWR, SendWR
 from emulator.roce.attributes import (
-    FIELD_OF_BIT,
     REQUIRED,
     AddressHandle,
     QpAttributes,
     QpCaps,
     QpMask,
 )
+from emulator.roce.engine import RoceEngine
 from kvlane.transport.verbs.enums import MwType, QpState, QpType
+from kvlane.transport.verbs.records import RecordArray
 
 _INIT_MASKS = e.ibv_qp_init_attr_mask
 _SUPPORTED_INIT_MASK = (
@@ -45,6 +58,7 @@ _UNSUPPORTED_TYPES = {
     int(e.ibv_qp_type.IBV_QPT_DRIVER): "queue pairs of a driver's own type",
 }
 
+_CAPS = [field.name for field in fields(QpCaps)]
 _PLAIN_ATTRIBUTES = (
     *("path_mtu", "qkey", "rq_psn", "sq_psn", "dest_qp_num", "qp_access_flags", "pkey_index"),
     *("en_sqd_async_notify", "max_rd_atomic", "max_dest_rd_atomic", "min_rnr_timer"),
@@ -106,7 +120,13 @@ class QP(DeviceQueue):
     def _open(self, pd: PD, attr: QPInitAttr | QPInitAttrEx) -> None:
         kind = _require_kind(attr.qp_type)
         context = pd.ctx
-        caps = _require_caps(attr, context)
+        profile = context.port.config.profile
+        wanted = QpCaps(**{name: getattr(attr, name) for name in _CAPS})
+        has_operations = getattr(attr, "comp_mask", 0) & _INIT_MASKS.IBV_QP_INIT_ATTR_SEND_OPS_FLAGS
+        operations = getattr(attr, "send_ops_flags", 0) if has_operations else ALL_OPERATIONS
+        with explained("Failed to create a QP"):
+            caps = granting.caps_of(wanted, has_srq=attr.srq is not None, profile=profile)
+            caps = granting.within_slots(caps, send_slot(kind, operations, wanted), profile)
         send_cq, recv_cq = attr.send_cq, attr.recv_cq
         if send_cq is None or recv_cq is None:
             raise PyverbsRDMAError("a QP needs two CQs", errno.EINVAL)
@@ -126,7 +146,10 @@ class QP(DeviceQueue):
             self._number = engine.qps.number(self._index)
         self._kind_of_qp = kind
         self.caps = caps
-        self.port = context.port
+        self.port, self.removal = context.port, context.removal
+        self._is_strict, self._has_reached_rts = profile.is_strict, False
+        self._large_send = LargeSend(0, 0, 0, 0)
+        self._large_send_ns = 0
         self._sq_sig_all = attr.sq_sig_all
         self.port.qp_events[self._number] = context.async_events
         self.pd, self.scq, self.rcq, self.srq = pd, send_cq, recv_cq, attr.srq
@@ -151,6 +174,9 @@ class QP(DeviceQueue):
         super().close()
 
     def _destroy(self, index: int) -> None:
+        if self._is_strict and time.monotonic_ns() - self._large_send_ns < LONG_SENT_NS:
+            report_early_destroy(self.port, index, self._large_send, self.port.program.origin())
+        self.port.finish_sends([index])
         self.port.forget(self.port.qp_events, self._number)
         with self.port.settled_engine() as engine:
             engine.qps.destroy(index)
@@ -188,21 +214,22 @@ class QP(DeviceQueue):
         assert self.pd is not None
         self.pd.ctx.admit(Verb.MODIFY_QP, failed, index)
         attributes = self._engine_attributes(qp_attr, mask, failed)
+        state = attributes.qp_state if mask & QpMask.STATE else None
+        if state in (QpState.ERR, QpState.RESET):
+            self.port.finish_sends([index])
         with verbs_errors(failed), self.port.settled_engine() as engine:
             engine.qps.modify(index, attributes, QpMask(int(mask)))
+        if state in (QpState.RESET, QpState.RTS):
+            self._has_reached_rts = state == QpState.RTS
         if mask & QpMask.AV:
-            self._given_path = qp_attr.ah_attr
+            self._given_path = deepcopy(qp_attr.ah_attr)
 
     def _engine_attributes(self, qp_attr: QPAttr, mask: int, failed: str) -> QpAttributes:
         attributes = QpAttributes()
         for name in _PLAIN_ATTRIBUTES:
             setattr(attributes, name, getattr(qp_attr, name))
-        most = self.port.config.profile.max_rd_atomic
-        for bit in QpMask.MAX_QP_RD_ATOMIC, QpMask.MAX_DEST_RD_ATOMIC:
-            if mask & bit and (depth := getattr(qp_attr, name := FIELD_OF_BIT[bit])) > most:
-                raise PyverbsRDMAError(
-                    f"{failed}: {name} is {depth}; use 0 to {most}", errno.EINVAL
-                )
+        with explained(failed):
+            self.port.fit(attributes, QpMask(int(mask)))
         if mask & QpMask.STATE:
             if qp_attr.qp_state not in list(QpState):
                 raise PyverbsRDMAError(failed, errno.EINVAL)
@@ -217,6 +244,7 @@ class QP(DeviceQueue):
     def query(self, attr_mask: int) -> tuple[QPAttr, QPInitAttr]:  # noqa: ARG002 -- pyverbs'
         """Return all current attributes and the creation attributes; ``attr_mask`` is ignored."""
         index = self.index
+        self.removal.refuse("Failed to query the QP")
         with self.port.nic.engine() as engine:
             attributes, caps = engine.qps.query(index)
             draining = engine.qps.is_draining(index)
@@ -225,7 +253,7 @@ class QP(DeviceQueue):
         attr.cur_qp_state = attributes.qp_state
         attr.cap = cap
         attr.sq_draining = int(draining)
-        if self.port.lid and attributes.ah != AddressHandle():
+        if attributes.ah != AddressHandle():
             attr.ah_attr = self._given_path
         init_attr = QPInitAttr(
             self._kind_of_qp, None, self.scq, self.rcq, self.srq, cap, self._sq_sig_all
@@ -261,18 +289,41 @@ class QP(DeviceQueue):
 
     def post_send(self, wr: SendWR, bad_wr: SendWR | None = None) -> None:
         """Post a list of work requests; ``bad_wr`` becomes the first that was refused."""
-        kind, caps = self._kind_of_qp, self.caps
         index = self.index
         _posting.post_list(
             self.port,
             wr,
             bad_wr,
             "Failed to post work requests",
-            refuse=lambda w: _posting.refuse_send(w, kind, caps.max_send_sge, caps.max_inline_data),
+            refuse=self._refuse_send,
             admit=lambda ahead: self.port.faults.admit(Verb.POST_SEND, None, index, ahead),
             record=lambda w: _posting.send_record(w, self.port),
-            post=lambda engine, batch: engine.qps.post_work(index, batch),
+            post=self._post_work,
         )
+
+    def _refuse_send(self, wr: SendWR) -> int:
+        if self._is_strict and not self._has_reached_rts:
+            return errno.ENOMEM
+        too_large = errno.ENOMEM if self._is_strict else errno.EINVAL
+        return _posting.refuse_send(wr, self._kind_of_qp, self.caps, too_large)
+
+    def _post_work(self, engine: RoceEngine, works: RecordArray) -> None:
+        if self.removal.has_come:
+            return
+        if self._is_strict:
+            require_slots(self.port, engine, self.index, works)
+        engine.qps.post_work(self.index, works)
+        for work in works if self._is_strict else ():
+            if work.length >= LARGE_BYTES and work.opcode in _posting.WITH_PAYLOAD:
+                self._large_send = LargeSend(int(work.length), int(work.opcode), 0, 0)
+                self._large_send_ns = time.monotonic_ns()
+            else:
+                later_sends = self._large_send.later_sends + 1
+                self._large_send = self._large_send._replace(later_sends=later_sends)
+
+    def _post_receives(self, engine: RoceEngine, receives: RecordArray) -> None:
+        if not self.removal.has_come:
+            engine.qps.post_receives(self.index, receives)
 
     def post_recv(self, wr: RecvWR, bad_wr: RecvWR | None = None) -> None:
         """Post a list of receives; ``bad_wr`` becomes the first that was refused."""
@@ -288,19 +339,16 @@ class QP(DeviceQueue):
             refuse=lambda w: shared or _posting.refuse_elements(w, max_sge),
             admit=lambda _: self.port.faults.admit(Verb.POST_RECV, None, index),
             record=lambda w: _posting.receive_record(w, self.port),
-            post=lambda engine, batch: engine.qps.post_receives(index, batch),
+            post=self._post_receives,
         )
 
     def bind_mw(self, mw: MW, mw_bind: MWBind) -> None:
         """Bind a type 1 window; it has its new key at once."""
         if mw.type != MwType.TYPE_1:
             raise PyverbsRDMAError("Failed to bind the MW", errno.EINVAL)
-        index = self.index
         record = _posting.send_record(_posting.bind_request(mw, mw_bind), self.port)
         with self.port.nic.engine() as engine:
-            _, code = _posting.post_prefix(
-                lambda batch: engine.qps.post_work(index, batch), [record]
-            )
+            _, code = _posting.post_prefix(partial(self._post_work, engine), [record])
         if code:
             raise PyverbsRDMAError("Failed to bind the MW", code)
         mw.rkey = int(record.mw_new_key)
@@ -349,19 +397,3 @@ def _require_kind(qp_type: int) -> QpType:
         return QpType(qp_type)
     except ValueError:
         raise PyverbsRDMAError(f"there is no QP type {qp_type}", errno.EINVAL) from None
-
-
-def _require_caps(attr: QPInitAttr | QPInitAttrEx, context: Context) -> QpCaps:
-    limits = context.limits
-    recv_wr = 0 if attr.srq is not None else attr.max_recv_wr
-    if max(attr.max_send_wr, recv_wr) > limits.max_qp_wr:
-        raise PyverbsRDMAError(f"a queue has at most {limits.max_qp_wr} entries", errno.EINVAL)
-    if max(attr.max_send_sge, attr.max_recv_sge) > limits.max_sge:
-        raise PyverbsRDMAError(f"a request has at most {limits.max_sge} elements", errno.EINVAL)
-    return QpCaps(
-        max_send_wr=attr.max_send_wr,
-        max_recv_wr=recv_wr,
-        max_send_sge=attr.max_send_sge,
-        max_recv_sge=attr.max_recv_sge,
-        max_inline_data=attr.max_inline_data,
-    )

@@ -8,7 +8,7 @@ import time
 from copy import copy
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from emulator.devices.fabric import PORT_NUM, Port
+from emulator.devices.port import PORT_NUM, Port
 from emulator.injection.plan import Verb
 from emulator.nic.infiniband import lid_of
 from emulator.nic.networks import NEIGHBOUR_TIMEOUT_MS, NoNeighbourError
@@ -208,61 +208,30 @@ class AHAttr(PyverbsObject):
             ),
         )
 
-    def address_handle(self, port: Port, failed: str = "Invalid address") -> AddressHandle:
-        """Convert to a path of the transport engine; an invalid address raises ``EINVAL``."""
-        if port.lid:
-            return self._by_lid(port, failed)
-        reason = ""
-        source = port.gid_table.rows.get(self.route.sgid_index)
-        if not self.is_global:
-            reason = "RoCE routes by GID, so the address must be global"
-        elif self.port_num != PORT_NUM:
-            reason = f"the device has no port {self.port_num}"
-        elif source is None:
-            reason = f"there is no GID at index {self.route.sgid_index}"
-        elif _is_ipv4(source.gid) != _is_ipv4(self.route.dgid_raw):
-            reason = "IPv4 and IPv6 GIDs cannot reach each other; choose another sgid_index"
-        if reason or source is None:
-            raise PyverbsRDMAError(f"{failed}: {reason}", errno.EINVAL)
-        return AddressHandle(
-            dgid=self.route.dgid_raw,
-            udp_port=port.udp_port_of(self.route.dgid_raw),
-            sgid_index=source.wire_index,
-            flow_label=self.route.flow_label,
-            hop_limit=self.route.hop_limit,
-            traffic_class=self.route.traffic_class,
-            sl=self.sl,
-            port_num=self.port_num,
-            static_rate=self.static_rate,
-        )
-
     def resolved(self, port: Port, failed: str = "Invalid address") -> AddressHandle:
-        """Do as ``address_handle``. On Ethernet, wait in vain for a peer on another network."""
-        path = self.address_handle(port, failed)
-        try:
-            if not port.lid:
-                port.require_neighbour(path.dgid)
-        except NoNeighbourError as error:
-            time.sleep(NEIGHBOUR_TIMEOUT_MS / 1000)
-            raise PyverbsRDMAError(f"{failed}: {error.strerror}", errno.ETIMEDOUT) from error
-        return path
-
-    def _by_lid(self, port: Port, failed: str) -> AddressHandle:
+        """Return the path that packets take. An invalid address raises ``EINVAL``."""
         route = self.route if self.is_global else GlobalRoute()
         path = AddressHandle(
             dgid=route.dgid_raw,
             sgid_index=route.sgid_index,
             flow_label=route.flow_label,
+            hop_limit=route.hop_limit,
             traffic_class=route.traffic_class,
             sl=self.sl,
             port_num=self.port_num,
-            dlid=self.dlid,
+            static_rate=self.static_rate,
+            dlid=self.dlid if port.lid else 0,
             has_grh=bool(self.is_global),
         )
         try:
-            return port.route_by_lid(path)
+            if not port.lid:
+                _require_route(port, path)
+            return port.on_the_wire(path)
         except VerbsError as error:
             raise PyverbsRDMAError(f"{failed}: {error}", errno.EINVAL) from error
+        except NoNeighbourError as error:
+            time.sleep(NEIGHBOUR_TIMEOUT_MS / 1000)
+            raise PyverbsRDMAError(f"{failed}: {error.strerror}", errno.ETIMEDOUT) from error
 
     def __str__(self) -> str:
         lines: list[tuple[str, object]] = [
@@ -317,6 +286,17 @@ class AH(PyverbsCM):
 
 def _is_ipv4(gid: bytes) -> bool:
     return gid.startswith(_IPV4_MAPPED_PREFIX)
+
+
+def _require_route(port: Port, path: AddressHandle) -> None:
+    if not path.has_grh:
+        raise VerbsError("RoCE routes by GID, so the address must be global")
+    if path.port_num != PORT_NUM:
+        raise VerbsError(f"the device has no port {path.port_num}")
+    if (source := port.gid_table.rows.get(path.sgid_index)) is None:
+        raise VerbsError(f"there is no GID at index {path.sgid_index}")
+    if _is_ipv4(source.gid) != _is_ipv4(path.dgid):
+        raise VerbsError("IPv4 and IPv6 GIDs cannot reach each other; choose another sgid_index")
 
 
 def _reply_attributes(header: bytes, port_num: int, port: Port) -> AHAttr:

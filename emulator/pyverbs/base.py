@@ -13,7 +13,9 @@ from typing import Any, ClassVar, NoReturn
 from emulator.devices import fabric
 from emulator.devices.errors import errors_as
 from emulator.devices.event_queue import EventQueue
+from emulator.pyverbs._strict import Removal
 from emulator.pyverbs.pyverbs_error import PyverbsRDMAError, PyverbsUserError
+from kvlane.errors import VerbsError
 
 _KEY_TAG_MASK = 0xFF
 _NO_INDEX = -1
@@ -40,10 +42,13 @@ verbs_errors = partial(errors_as, PyverbsRDMAError)
 
 @contextmanager
 def explained(failed: str) -> Iterator[None]:
-    """Do as ``verbs_errors``, and convert an ``OSError`` too, whose text joins the message."""
+    """Do as ``verbs_errors``, and convert an ``OSError`` too. The reason joins the message."""
     try:
         with verbs_errors(failed):
-            yield
+            try:
+                yield
+            except VerbsError as error:
+                raise OSError(errno.EINVAL, str(error)) from error
     except OSError as error:
         raise PyverbsRDMAError(f"{failed}: {error.strerror}", error.errno or errno.EIO) from error
 
@@ -137,6 +142,7 @@ class DeviceQueue(Parent):
 
     _noun: ClassVar[str]
     _index = _NO_INDEX
+    removal: Removal
 
     @property
     def is_open(self) -> bool:
@@ -154,6 +160,7 @@ class DeviceQueue(Parent):
         """Close the dependents, then the queue, which accesses no memory afterwards."""
         if self.is_open:
             self._dependents.close()
+            self.removal.refuse_destruction(f"Failed to destroy the {self._noun}")
             index, self._index = self._index, _NO_INDEX
             self._destroy(index)
 

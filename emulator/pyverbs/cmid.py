@@ -15,7 +15,7 @@ from typing import ClassVar, cast
 
 from emulator.cm.endpoint import News
 from emulator.cm.terms import MAX_ACK_TIMEOUT_CODE, UDP_QKEY
-from emulator.devices.fabric import Port
+from emulator.devices.port import Port
 from emulator.pyverbs._cm_addresses import AddrInfo
 from emulator.pyverbs._cm_addresses import port_space as space_of
 from emulator.pyverbs._cm_endpoint import QpEndpoint

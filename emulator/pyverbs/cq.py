@@ -9,11 +9,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from emulator.devices import granting
 from emulator.devices.event_queue import EventQueue
 from emulator.injection.injector import InjectedError
 from emulator.injection.plan import Verb
 from emulator.pyverbs import _c_interface
 from emulator.pyverbs import libibverbs_enums as e
+from emulator.pyverbs._strict import spoil_unset_fields
 from emulator.pyverbs._structure import i32, read_only, text_lines, u8, u16, u32, u64, unsigned64
 from emulator.pyverbs.base import (
     Dependents,
@@ -28,7 +30,7 @@ from emulator.pyverbs.pyverbs_error import PyverbsRDMAError, PyverbsUserError
 from emulator.roce.state import ARM_NEXT, ARM_SOLICITED
 from kvlane.transport.verbs.enums import WcFlags, WcOpcode, WcStatus
 from kvlane.transport.verbs.records import WC as WC_RECORD
-from kvlane.transport.verbs.records import new_records
+from kvlane.transport.verbs.records import RecordArray, new_records
 
 if TYPE_CHECKING:
     from emulator.pyverbs.device import Context
@@ -60,6 +62,7 @@ class CompChannel(Parent):
     def get_cq_event(self, expected_cq: CQ) -> None:
         """Wait for the next event, which must belong to ``expected_cq``. Acknowledge it later."""
         events = self._require_open()
+        self.context.removal.refuse("Failed to get a CQ event")
         program, awaited = self.context.port.program, expected_cq.handle
         program.note_sleep(awaited, begins=True)
         try:
@@ -95,12 +98,12 @@ class _CompletionQueue(DeviceQueue):
         self, context: Context, cqe: int, channel: CompChannel | None, comp_vector: int
     ) -> None:
         failed = f"Failed to create a CQ of {cqe} entries"
-        if not 1 <= cqe <= context.limits.max_cqe:
-            raise PyverbsRDMAError(failed, errno.EINVAL)
+        with verbs_errors(failed):
+            cqe = granting.depth_of("cqe", cqe, 1, context.port.config.profile)
         if not 0 <= comp_vector < context.num_comp_vectors:
             raise PyverbsRDMAError(f"{failed} on vector {comp_vector}", errno.EINVAL)
         context.admit(Verb.CREATE_CQ, failed)
-        self.port = context.port
+        self.port, self.removal = context.port, context.removal
         self._dependents = Dependents("qp", "wq")
         with verbs_errors(failed), self.port.nic.engine() as engine:
             self._index = engine.cqs.create(cqe)
@@ -119,6 +122,11 @@ class _CompletionQueue(DeviceQueue):
         with self.port.nic.engine() as engine:
             engine.cqs.destroy(index)
         self.context = self.channel = None
+
+    def _end_poll(self, polled: RecordArray) -> None:
+        self.port.program.after_poll(self.index, len(polled))
+        for record in polled if self.port.config.profile.is_strict else ():
+            spoil_unset_fields(record)
 
 
 class CQ(_CompletionQueue):
@@ -143,12 +151,12 @@ class CQ(_CompletionQueue):
         """Make room for at least ``cqe`` completions; EINVAL when more are waiting."""
         failed = f"Failed to resize the CQ to {cqe} entries"
         index = self.index
-        assert self.context is not None
-        if not 1 <= cqe <= self.context.limits.max_cqe:
-            raise PyverbsRDMAError(failed, errno.EINVAL)
+        self.removal.refuse(failed)
         with verbs_errors(failed), self.port.settled_engine() as engine:
-            engine.cqs.resize(index, int(cqe))
-        self._depth = int(cqe)
+            least = max(1, engine.cqs.fill(index))
+            depth = granting.depth_of("cqe", int(cqe), least, self.port.config.profile)
+            engine.cqs.resize(index, depth)
+        self._depth = depth
 
     def poll(self, num_entries: int = 1) -> tuple[int, list[WC]]:
         """Return a count and a list of up to ``num_entries`` completions, oldest first."""
@@ -163,7 +171,7 @@ class CQ(_CompletionQueue):
             count = nic.poll_cq(index, out)
             if count == 0 and nic.progress():
                 count = nic.poll_cq(index, out)
-        self.port.program.after_poll(index, count)
+        self._end_poll(out[:count])
         return count, [_wc_of(out[i]) for i in range(count)]
 
     def req_notify(self, solicited_only: bool = False) -> None:
@@ -281,7 +289,7 @@ class CQEX(_CompletionQueue):
         """Advance to the next completion; return 0, or ENOENT if the queue is empty."""
         self.port.program.before_poll()
         count = self._poll_one() or (self.port.nic.progress() and self._poll_one())
-        self.port.program.after_poll(self.index, count)
+        self._end_poll(self._record[:count])
         if not count:
             return errno.ENOENT
         record = self._record[0]

@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 
 from emulator.devices import fabric
 from emulator.devices.event_queue import EventQueue
-from emulator.devices.fabric import PORT_NUM, Port
+from emulator.devices.port import PORT_NUM, Port
 from emulator.injection.injector import NO_QP
 from emulator.injection.plan import Verb
 from emulator.pyverbs import _c_interface
@@ -20,7 +20,6 @@ from emulator.pyverbs import libibverbs_enums as e
 from emulator.pyverbs._c_interface import c_function as c_function
 from emulator.pyverbs._device_attributes import *  # noqa: F403 -- pyverbs has these here
 from emulator.pyverbs._device_attributes import (
-    GID_TABLE_LENGTH,
     MAX_DM_BYTES,
     NUM_COMP_VECTORS,
     DeviceAttr,
@@ -36,6 +35,7 @@ from emulator.pyverbs._device_names import (
     translate_node_type,
     translate_transport_type,
 )
+from emulator.pyverbs._strict import Removal
 from emulator.pyverbs._structure import read_only, text_lines, u32, u64
 from emulator.pyverbs.addr import GID
 from emulator.pyverbs.base import (
@@ -142,7 +142,9 @@ class Context(Parent):
             *("parent_domain", "pd", "xrcd", "crypto_login"),
         )
         self._open = True
-        port.faults.add_context(self.async_events)
+        self.removal = Removal(port, self.async_events)
+        is_strict = port.config.profile.is_strict
+        port.faults.add_context(self.async_events, self.removal.strike if is_strict else None)
 
     def admit(self, verb: Verb, failed: str, qp: int = NO_QP, ahead: int = 0) -> None:
         """Show a call to the plan of faults, which may fail it with the message ``failed``."""
@@ -200,7 +202,7 @@ class Context(Parent):
         """Return a GID; an unused entry is all zeros."""
         failed = f"Failed to query gid {index} of port {port_num}"
         self._require_port(failed, port_num)
-        if not 0 <= index < GID_TABLE_LENGTH:
+        if not 0 <= index < self.port.gid_table.length:
             raise PyverbsRDMAError(failed)
         return GID.from_bytes(self._gid_at(index))
 
@@ -208,11 +210,11 @@ class Context(Parent):
         """Return a GID's type as sysfs would report it."""
         failed = f"Failed to query gid type of port {port_num} and gid index {index}"
         self._require_port(failed, port_num)
-        if not 0 <= index < GID_TABLE_LENGTH:
+        if not 0 <= index < self.port.gid_table.length:
             raise PyverbsRDMAError(failed, errno.EINVAL)
-        if self.port.lid or self._gid_at(index) == _NO_GID:
-            return e.ibv_gid_type_sysfs.IBV_GID_TYPE_SYSFS_IB_ROCE_V1
-        return e.ibv_gid_type_sysfs.IBV_GID_TYPE_SYSFS_ROCE_V2
+        if (row := self.port.gid_table.rows.get(index)) and row.is_roce_v2:
+            return e.ibv_gid_type_sysfs.IBV_GID_TYPE_SYSFS_ROCE_V2
+        return e.ibv_gid_type_sysfs.IBV_GID_TYPE_SYSFS_IB_ROCE_V1
 
     def query_gid_table(self, max_entries: int, flags: int = 0) -> list[GIDEntry]:
         """Return all GIDs; fail with ``-EINVAL`` if there are more than ``max_entries``."""
@@ -226,7 +228,7 @@ class Context(Parent):
         """Return a GID's entry; fail with ``ENODATA`` if the entry is unused."""
         failed = f"Failed to query gid table of port {port_num} in index {gid_index}"
         self._require_port(failed, port_num)
-        if flags or not 0 <= gid_index < GID_TABLE_LENGTH:
+        if flags or not 0 <= gid_index < self.port.gid_table.length:
             raise PyverbsRDMAError(failed, errno.EINVAL)
         if gid_index not in self.port.gid_table.rows:
             raise PyverbsRDMAError(failed, errno.ENODATA)
@@ -244,7 +246,8 @@ class Context(Parent):
     def get_async_event(self) -> AsyncEvent:
         """Wait for the next asynchronous event of this context's objects."""
         failed = "Failed to get async event"
-        self._require_open(failed)
+        if not self.removal.has_come:
+            self._require_open(failed)
         event = next_event(self.async_events, failed)
         return AsyncEvent(event.event)
 
@@ -254,7 +257,9 @@ class Context(Parent):
 
     def _gid_entry(self, index: int) -> GIDEntry:
         types = e.ibv_gid_type
-        gid_type = types.IBV_GID_TYPE_IB if self.port.lid else types.IBV_GID_TYPE_ROCE_V2
+        gid_type = types.IBV_GID_TYPE_IB if self.port.lid else types.IBV_GID_TYPE_ROCE_V1
+        if self.port.gid_table.rows[index].is_roce_v2:
+            gid_type = types.IBV_GID_TYPE_ROCE_V2
         return GIDEntry.of(self._gid_at(index), index, PORT_NUM, gid_type)
 
     def _require_port(self, failed: str, port_num: int) -> None:
@@ -265,6 +270,7 @@ class Context(Parent):
     def _require_open(self, failed: str) -> None:
         if not self._open:
             raise PyverbsRDMAError(f"{failed}: the context is closed", errno.EBADF)
+        self.removal.refuse(failed)
 
 
 class FdArr(PyverbsObject):

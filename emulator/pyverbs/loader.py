@@ -6,18 +6,28 @@ program and this package have imported it.
 
 from __future__ import annotations
 
+import atexit
 import importlib
 import importlib.util
+import logging
+import os
+import shutil
 import sys
+import tempfile
+from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from dataclasses import asdict
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 from emulator.devices import fabric
 from emulator.devices.config import FabricConfig
+from emulator.devices.verdict import print_findings
+from emulator.findings.ledger import Findings
 from kvlane.base.settings.config import load_mapping
 
 _FOREIGN = "pyverbs"
@@ -27,6 +37,9 @@ _RENAMED = {
     f"{_FOREIGN}.cm_enums": f"{_OWN}.librdmacm_enums",
 }
 """Module names of older pyverbs releases, such as Debian 12's."""
+_folders: list[str] = []
+_judged = deque[Findings](maxlen=64)
+"""The latest ledgers whose findings fail a test. A block may end before its test does."""
 
 
 def renamed_module(name: str) -> ModuleType:
@@ -96,20 +109,76 @@ def import_hook() -> Iterator[None]:
 
 
 @contextmanager
-def installed(config: FabricConfig) -> Iterator[list[fabric.RdmaDevice]]:
+def _offered_to_children(config: FabricConfig) -> Iterator[None]:
+    """Put a module ``pyverbs`` on the path of new interpreters, which calls ``join``.
+
+    ``multiprocessing`` passes ``sys.path`` on, and others take the variable.
+    """
+    log_level = logging.getLogger("emulator").getEffectiveLevel()
+    arguments = asdict(config), fabric.current().watch.findings.journal, log_level
+    folder, pid, before = tempfile.mkdtemp(prefix="kvlane-"), os.getpid(), os.getenv("PYTHONPATH")
+    Path(folder, f"{_FOREIGN}.py").write_text(f"from {__name__} import join\njoin{arguments!a}\n")
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (folder, before)))
+    sys.path.insert(0, folder)
+    _folders.append(folder)
+    try:
+        yield
+    finally:
+        sys.path[:] = [each for each in sys.path if each != folder]
+        os.environ["PYTHONPATH"] = before or ""
+        if before is None:
+            del os.environ["PYTHONPATH"]
+        if os.getpid() == pid:
+            _folders.remove(folder)
+            shutil.rmtree(folder, ignore_errors=True)
+
+
+def remove_folders() -> None:
+    """Remove the temporary files of the open blocks, before an end that leaves no block."""
+    for folder in _folders:
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+def join(settings: dict[str, Any], journal: str, log_level: int) -> None:
+    """Give this process devices like those of its parent, at its first import of ``pyverbs``."""
+    fabric.install(FabricConfig(**settings), journal)
+    _judged.append(fabric.current().watch.findings)
+    print_findings(log_level)
+    atexit.register(fabric.finish_sends)
+    sys.meta_path.insert(0, _Finder())
+    sys.modules[_FOREIGN] = importlib.import_module(_OWN)
+
+
+@contextmanager
+def installed(
+    config: FabricConfig, *, fails_tests: bool = False
+) -> Iterator[list[fabric.RdmaDevice]]:
     """Install the import hook and the configured devices inside the block."""
     before = fabric.install(config)
+    if fails_tests:
+        _judged.append(fabric.current().watch.findings)
     try:
-        with import_hook():
+        with import_hook(), _offered_to_children(config):
             yield fabric.devices()
+        fabric.finish_sends()
     finally:
         fabric.restore(before)
 
 
 def findings() -> list[dict[str, Any]]:
-    """Return ``kind``, ``count``, ``first`` and ``places`` of each kind of finding so far."""
-    found: list[dict[str, Any]] = fabric.current().watch.findings.as_mapping()["findings"]
+    """Return ``kind``, ``count``, ``first`` and ``places`` of each kind of finding so far.
+
+    Those that a test has fetched do not fail it.
+    """
+    ledger = fabric.current().watch.findings
+    ledger.take_unseen()
+    found: list[dict[str, Any]] = ledger.as_mapping()["findings"]
     return found
+
+
+def take_unseen_findings() -> list[str]:
+    """Return the texts of the new findings that fail a test."""
+    return [text for ledger in _judged for text in ledger.take_unseen()]
 
 
 def devices(
@@ -120,4 +189,5 @@ def devices(
     ``options`` are settings of ``FabricConfig``, such as ``mtu_bytes=1024`` or
     ``faults="drop=0.01"``. Invalid options raise ``ConfigError``.
     """
-    return installed(load_mapping(FabricConfig, {"devices": count, **options}, "devices()"))
+    config = load_mapping(FabricConfig, {"devices": count, **options}, "devices()")
+    return installed(config, fails_tests=config.sanitize)

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 from emulator.devices import fabric
+from emulator.devices.port import Port
 from emulator.injection.plan import Verb
 from emulator.pyverbs._absent import absent_call
 from emulator.pyverbs._structure import PlainObject, read_only, text_lines, u32, u64
@@ -48,7 +49,7 @@ class MR(PyverbsCM):
     """A memory region; it allocates a buffer unless given an address. lkey and rkey are equal."""
 
     _kind: ClassVar[str] = "mr"
-    _port: fabric.Port | None = None
+    _port: Port | None = None
     _key: int
     _length: int
     _handle: int
@@ -121,13 +122,19 @@ class MR(PyverbsCM):
         self._handle = port.new_handle()
         port.shared[_SHARED_KIND, self._handle] = _Shared(self._key, length)
 
+    def __del__(self) -> None:
+        if self._port is not None:  # the end of a function drops its objects in any order
+            fabric.finish_sends()
+        super().__del__()
+
     def unimport(self) -> None:
         """Release an imported region; its owner keeps it."""
         self.close()
 
     def close(self) -> None:
         """Deregister, and free the buffer that was allocated for it."""
-        if self._port is not None and not self._is_imported:
+        if self._port is not None and self.pd is not None and not self._is_imported:
+            self.pd.ctx.removal.refuse_destruction("Failed to dereg MR")
             with verbs_errors("Failed to dereg MR"):
                 self._port.faults.admit(Verb.DEREG_MR)
         port, self._port = self._port, None
@@ -197,7 +204,7 @@ class MR(PyverbsCM):
             )
         return self._address + offset
 
-    def _require_port(self) -> fabric.Port:
+    def _require_port(self) -> Port:
         if self._port is None:
             raise PyverbsUserError("the memory region is closed")
         return self._port
@@ -255,7 +262,7 @@ class MW(PyverbsCM):
     """A memory window: a key that grants access to part of a region while it is bound."""
 
     _kind: ClassVar[str] = "mw"
-    _port: fabric.Port | None = None
+    _port: Port | None = None
 
     rkey: int = u32()
     """The key from the latest bind."""

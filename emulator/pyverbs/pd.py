@@ -80,6 +80,7 @@ class PD(Parent):
         """Close the domain's objects; an imported domain stays valid for its owner."""
         if self._open:
             self._dependents.close()
+            self.ctx.removal.refuse_destruction("Failed to dealloc PD")
             self._open = False
             if not self._is_imported:
                 self.ctx.port.shared.pop((_SHARED_KIND, self.number), None)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from emulator.injection.plan import Verb
 from emulator.pyverbs import libibverbs_enums as e
-from emulator.pyverbs._posting import join_records, operation_bit, refuse_send, send_record
+from emulator.pyverbs._posting import join_records, operation_bit, send_record
 from emulator.pyverbs._qp_attributes import QPAttr, QPCap, QPInitAttr, QPInitAttrEx
 from emulator.pyverbs._queue_pair import ECE, QP
 from emulator.pyverbs._structure import PlainObject, u32, u64
@@ -26,7 +26,7 @@ __all__ = ["ECE", "QP", "DataBuffer", "QPAttr", "QPCap", "QPEx", "QPInitAttr", "
 
 
 if TYPE_CHECKING:
-    from emulator.devices.fabric import Port
+    from emulator.devices.port import Port
     from emulator.pyverbs.addr import AH
     from emulator.pyverbs.device import Context
     from emulator.pyverbs.mr import MW, MWBindInfo
@@ -123,7 +123,7 @@ class QPEx(QP):
                 self.port.faults.admit(Verb.POST_SEND, None, index, ahead)
         records = join_records([draft.record(self.port) for draft in batch])
         with verbs_errors(failed), self.port.nic.engine() as engine:
-            engine.qps.post_work(index, records)
+            self._post_work(engine, records)
 
     def wr_abort(self) -> None:
         """Discard the batch."""
@@ -132,7 +132,7 @@ class QPEx(QP):
     def _refuse(self, draft: Draft) -> int:
         if not self._operations & operation_bit(draft.opcode):
             return errno.EOPNOTSUPP
-        return refuse_send(draft, self.qp_type, self.caps.max_send_sge, self.caps.max_inline_data)
+        return self._refuse_send(draft)
 
     def _started(self) -> list[Draft]:
         if self._batch is None:

@@ -6,6 +6,7 @@ import errno
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar
 
+from emulator.devices import granting
 from emulator.injection.plan import Verb
 from emulator.pyverbs import libibverbs_enums as e
 from emulator.pyverbs._posting import post_list, receive_record, refuse_elements
@@ -129,16 +130,13 @@ class SRQ(DeviceQueue):
     def _open(self, pd: PD, attr: SrqInitAttr) -> None:
         failed = "Failed to create an SRQ"
         context = pd.ctx
-        limits = context.limits
-        if not 1 <= attr.max_wr <= limits.max_srq_wr or attr.max_sge > limits.max_srq_sge:
-            raise PyverbsRDMAError(failed, errno.EINVAL)
         context.admit(Verb.CREATE_SRQ, failed)
-        self.port = context.port
-        self._max_sge = max(1, attr.max_sge)
-        self._max_depth = limits.max_srq_wr
+        self.port, self.removal = context.port, context.removal
+        profile = self.port.config.profile
         with verbs_errors(failed), self.port.nic.engine() as engine:
-            self._index = engine.srqs.create(pd.number, attr.max_wr)
-            self._depth = attr.max_wr
+            self._max_sge = granting.elements_of("max_sge", attr.max_sge, profile)
+            self._depth = granting.depth_of("max_wr", attr.max_wr, 1, profile)
+            self._index = engine.srqs.create(pd.number, self._depth)
         self.port.srq_events[self._index] = context.async_events
         pd.add_ref(self)
         self.pd: PD | None = pd
@@ -157,12 +155,12 @@ class SRQ(DeviceQueue):
         """Change the size, or set the limit anew."""
         masks = e.ibv_srq_attr_mask
         index, failed = self.index, "Failed to modify the SRQ"
-        depth = attr.max_wr if comp_mask & masks.IBV_SRQ_MAX_WR else self._depth
         limit = attr.srq_limit if comp_mask & masks.IBV_SRQ_LIMIT else 0
-        if not 1 <= depth <= self._max_depth or limit > depth:
-            raise PyverbsRDMAError(failed, errno.EINVAL)
+        self.removal.refuse(failed)
         with verbs_errors(failed), self.port.nic.engine() as engine:
-            if depth != self._depth:
+            if comp_mask & masks.IBV_SRQ_MAX_WR:
+                profile = self.port.config.profile
+                depth = granting.depth_of("max_wr", attr.max_wr, max(1, limit), profile)
                 engine.srqs.resize(index, depth)
                 self._depth = depth
             if comp_mask & masks.IBV_SRQ_LIMIT:

@@ -56,13 +56,18 @@ class CqTable:
 
     def resize(self, index: int, depth: int) -> None:
         """Change the depth; ``VerbsError`` when more completions are waiting than fit."""
-        cq, old, waiting = self.table[index], self._rings[index], self.fill(index)
-        if waiting > depth:
-            raise VerbsError(f"{waiting} completions are waiting; {depth} are too few")
-        order = (int(cq.head) + np.arange(waiting)) % int(cq.depth)
+        waiting = self.waiting(index)
+        if len(waiting) > depth:
+            raise VerbsError(f"{len(waiting)} completions are waiting; {depth} are too few")
         self._set_ring(index, depth)
-        self._rings[index][:waiting] = old[order]
-        cq.tail = waiting
+        self._rings[index][: len(waiting)] = waiting
+        self.table[index].tail = len(waiting)
+
+    def waiting(self, index: int) -> RecordArray:
+        """Return a copy of the completions that wait to be polled."""
+        cq = self.table[index]
+        waiting: RecordArray = self._rings[index][np.arange(cq.head, cq.tail) % cq.depth]
+        return waiting
 
     def move_ring(self, index: int, ring: RecordArray) -> None:
         """Keep the queue's entries in ``ring``, which has one record more than its depth."""

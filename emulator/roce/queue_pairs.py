@@ -124,7 +124,7 @@ class QpTable:
         qp.local_hi, qp.local_lo = gid_halves(self._gids[0])
         self._allocate_rings(index, caps)
         self._caps[index] = caps
-        self._clear(index)
+        self.clear(index)
         qp.origin = self.origin()
         qp.in_use = 1
         self._nic.qp_high = max(int(self._nic.qp_high), index + 1)
@@ -166,8 +166,8 @@ class QpTable:
         qp.inbox, qp.jobs = inbox.ctypes.data, jobs.ctypes.data
         qp.atomics, qp.cc = atomics.ctypes.data, cc.ctypes.data
 
-    def _clear(self, index: int) -> None:
-        """Reset the queue pair to its state after creation."""
+    def clear(self, index: int) -> None:
+        """Reset the queue pair to its state after creation. Its completions stay."""
         qp = self.table[index]
         kept = {name: qp[name] for name in _KEPT_BY_RESET}
         self.table[index] = np.zeros((), QP)
@@ -277,7 +277,7 @@ class QpTable:
         if wanted == QpState.RESET:
             for cq in {int(self.table[index].send_cq), int(self.table[index].recv_cq)}:
                 queues.purge_cq(self._nic, cq, self.number(index))
-            self._clear(index)
+            self.clear(index)
         else:
             self._apply(index, new, mask)
             if wanted == QpState.ERR:

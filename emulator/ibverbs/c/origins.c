@@ -49,7 +49,7 @@ static _Unwind_Reason_Code add_frame(struct _Unwind_Context *frame, void *argume
 
 int64_t kv_hash_trace(const struct kv_trace *trace)
 {
-    uint64_t hash = getpid();
+    uint64_t hash = getpid() ^ trace->python;
 
     for (size_t i = 0; i < trace->count; i++) {
         hash = (hash ^ trace->frames[i]) * 0x9e3779b97f4a7c15;
@@ -58,8 +58,20 @@ int64_t kv_hash_trace(const struct kv_trace *trace)
     return 1 + (hash >> 2);
 }
 
+/* The interpreter's own stack is the same for many lines of Python. */
+static uint64_t hash_python_frames(void)
+{
+    char text[KV_PYTHON_BYTES];
+    uint64_t hash = 0;
+
+    for (size_t i = kv_python_frames(text, sizeof text); i > 0; i--)
+        hash = (hash ^ text[i - 1]) * 0x100000001b3;
+    return hash;
+}
+
 void kv_trace_here(struct kv_trace *trace)
 {
+    trace->python = hash_python_frames();
     trace->count = 0;
     _Unwind_Backtrace(add_frame, &(struct walk){trace, NULL});
     trace->origin = kv_hash_trace(trace);
@@ -96,7 +108,8 @@ static int describe_in(struct dl_phdr_info *module, size_t size, void *argument)
 
 void kv_describe_trace(const struct kv_trace *trace, char *text, size_t room)
 {
-    struct line line = {.text = text, .room = room};
+    size_t used = trace->python ? kv_python_frames(text, KV_PYTHON_BYTES) : 0;
+    struct line line = {.text = text + used, .room = room - used};
 
     for (size_t i = 0; i < trace->count; i++) {
         line.address = trace->frames[i];
@@ -116,11 +129,13 @@ UNCHECKED static bool is_on_stack(const struct kv_trace *trace)
 __attribute__((noinline)) struct kv_trace *kv_find_trace(struct kv_traces *traces)
 {
     const void *top = __builtin_frame_address(0), *caller = __builtin_return_address(0);
+    uint64_t python = hash_python_frames();
 
     for (size_t i = 0; i < KV_KNOWN_TRACES; i++) {
         size_t index = (traces->last + i) % KV_KNOWN_TRACES;
         struct kv_trace *trace = &traces->known[index];
-        if (trace->top == top && trace->caller == caller && is_on_stack(trace)) {
+        if (trace->top == top && trace->caller == caller && trace->python == python &&
+            is_on_stack(trace)) {
             traces->last = index;
             return trace;
         }

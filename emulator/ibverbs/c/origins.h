@@ -7,13 +7,14 @@
 
 #pragma GCC visibility push(hidden)
 
-enum { KV_FRAMES = 12, KV_KNOWN_TRACES = 32 };
+enum { KV_FRAMES = 12, KV_KNOWN_TRACES = 32, KV_PYTHON_BYTES = 1280 };
 
 struct kv_trace {
     int64_t origin;
     size_t count;
     uintptr_t frames[KV_FRAMES];       /* addresses within the calling instructions */
     const uintptr_t *slots[KV_FRAMES]; /* where the stack has their return addresses, or NULL */
+    uint64_t python;                   /* a hash of the Python frames, or 0 without any */
     const void *top, *caller;
     bool is_told; /* the server knows it */
 };
@@ -29,7 +30,9 @@ void kv_trace_here(struct kv_trace *trace);
 /* The same for the data path, in one of `traces`, which the caller's lock guards. */
 struct kv_trace *kv_find_trace(struct kv_traces *traces);
 int64_t kv_hash_trace(const struct kv_trace *trace);
-/* Write a line for each frame: its offset in hex, and its module. */
+/* Write a line for each Python frame of this thread, and return their bytes. */
+size_t kv_python_frames(char *text, size_t room);
+/* Write those of this call's trace, and a line for each other frame: its offset, and its module. */
 void kv_describe_trace(const struct kv_trace *trace, char *text, size_t room);
 
 #pragma GCC visibility pop

@@ -10,7 +10,7 @@ from ipaddress import ip_address
 import pytest
 
 from emulator.devices.config import FabricConfig
-from emulator.ibverbs.device_addresses import Address, DeviceAddresses
+from emulator.devices.device_addresses import Address, DeviceAddresses
 from emulator.ibverbs.server import DeviceServer
 from emulator.link.addressing import VirtualAddressing
 from emulator.wire.gid import gid_ip, gid_of_halves

@@ -12,13 +12,14 @@ from emulator.cm.manager import CmOptions
 from emulator.cm.service import CmService
 from emulator.devices import fabric
 from emulator.devices.config import FabricConfig
+from emulator.devices.port import Port
 
 PATIENCE_S = 30.0
 """How long a test waits for what must come; it is never reached unless something is broken."""
 
 
 @contextmanager
-def ports(count: int, **options: Any) -> Iterator[list[fabric.Port]]:
+def ports(count: int, **options: Any) -> Iterator[list[Port]]:
     """Open ports of ``count`` emulated devices."""
     before = fabric.install(FabricConfig(devices=count, **options))
     try:
@@ -30,7 +31,7 @@ def ports(count: int, **options: Any) -> Iterator[list[fabric.Port]]:
 class Listening:
     """A service whose events a test takes one by one."""
 
-    def __init__(self, port: fabric.Port, options: CmOptions) -> None:
+    def __init__(self, port: Port, options: CmOptions) -> None:
         self.service = CmService(port, options)
         self.gid = port.gids[0]
         self._events: queue.SimpleQueue[CmEvent] = queue.SimpleQueue()

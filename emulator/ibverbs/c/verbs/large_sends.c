@@ -6,11 +6,7 @@
 
 #include <time.h>
 
-enum {
-    LARGE_BYTES = 1 << 20,    /* a card sends less within the time of a control call */
-    JUST_POSTED_NS = 200000,  /* about the time of two such messages at 100 Gbit/s */
-    LONG_SENT_NS = 100000000, /* a card has sent a gigabyte by then */
-};
+enum { JUST_POSTED_NS = 200000 }; /* about the time of two such messages at 100 Gbit/s */
 
 static __thread struct kv_qp *posting;   /* has a large message in the present call */
 static __thread struct kv_qp *unawaited; /* had one since this thread's last completion */
@@ -26,7 +22,7 @@ static int64_t now_ns(void)
 /* Note a send that is about to enter its queue. */
 void kv_note_send(struct kv_qp *qp, const struct kv_wqe *work)
 {
-    if (work->length < LARGE_BYTES || !kv_carries_payload(work->opcode))
+    if (work->length < KV_LARGE_BYTES || !kv_carries_payload(work->opcode))
         return;
     qp->large = (struct kv_large_send){
         .nbytes = work->length,
@@ -54,7 +50,7 @@ void kv_put_large_send(int64_t *words, struct kv_qp *qp)
     const struct kv_large_send *large = &qp->large;
     int64_t age_ns = now_ns() - large->posted_ns;
 
-    if (LOAD(qp->sends.polled) >= large->end || age_ns > LONG_SENT_NS)
+    if (LOAD(qp->sends.polled) >= large->end || age_ns > KV_LONG_SENT_NS)
         return;
     *words++ = large->nbytes;
     *words++ = large->opcode;

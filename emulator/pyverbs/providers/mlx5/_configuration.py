@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from emulator.devices.fabric import Port
+from emulator.devices.port import Port
 from emulator.engines import state
 from emulator.engines.state import BLOCK_SIZES, MEMORY, WIRE, DifFlags, MkeyFlags, Setter, Signature
 from emulator.pyverbs.providers.mlx5 import mlx5_enums as dv

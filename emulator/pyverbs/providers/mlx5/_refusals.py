@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 
-from emulator.devices.fabric import Port
+from emulator.devices.port import Port
 from emulator.engines.nic_engines import NicEngines
 
 

@@ -15,7 +15,8 @@ import pytest
 
 from emulator.devices import fabric
 from emulator.devices.event_queue import EventQueue
-from emulator.devices.fabric import Port, RdmaDevice
+from emulator.devices.fabric import RdmaDevice
+from emulator.devices.port import Port
 from emulator.link.faults import FaultLink
 from emulator.pyverbs import devices
 from emulator.pyverbs.base import PyverbsCM

@@ -87,7 +87,7 @@ def test_a_route_is_copied_into_the_address() -> None:
 def test_a_path_survives_the_engine_and_back(pd: PD) -> None:
     attr = attr_to(TEXT, flow_label=77, hop_limit=9, traffic_class=0x60)
     attr.sl = 3
-    path = attr.address_handle(pd.ctx.port)
+    path = attr.resolved(pd.ctx.port)
     again = AHAttr.of_address_handle(path)
     assert str(again) == str(attr)
     assert isinstance(path, AddressHandle)
@@ -115,7 +115,7 @@ def test_a_handle_knows_the_way(pd: PD) -> None:
     [
         (AHAttr(is_global=0), "must be global"),
         (AHAttr(is_global=1, port_num=2, gr=GlobalRoute(GID(TEXT))), "no port 2"),
-        (attr_to(TEXT, sgid_index=1), "no GID at index 1"),
+        (attr_to(TEXT, sgid_index=2), "no GID at index 2"),
     ],
 )
 def test_a_path_that_cannot_be_is_refused(pd: PD, attr: AHAttr, reason: str) -> None:

@@ -310,4 +310,4 @@ def test_text_for_people(context: Context) -> None:
     assert "recv" in text
     assert "unknown status 99" in str(WC(status=99, opcode=99))
     assert "IBV_WC_EX_WITH_IMM" in str(CqInitAttrEx(wc_flags=e.IBV_WC_EX_WITH_IMM))
-    assert "10" in str(CQ(context, 10))
+    assert "15" in str(CQ(context, 15))

@@ -211,12 +211,13 @@ def test_the_default_partition_is_the_only_one(context: Context) -> None:
 # GIDs
 
 
-def test_the_table_has_one_gid_and_room_for_more(context: Context) -> None:
+def test_the_table_has_an_ipv6_gid_an_ipv4_gid_and_room_for_more(context: Context) -> None:
     length = context.query_port(1).gid_tbl_len
-    assert length > 1
+    assert length > 2
     gid = context.query_gid(1, 0).gid
     assert gid[-19:] != "0000:0000:0000:0000"
-    for index in range(1, length):
+    assert context.query_gid(1, 1).gid.startswith("0000:" * 5 + "ffff:7f")
+    for index in range(2, length):
         assert set(context.query_gid(1, index).gid) == {"0", ":"}
     refused(lambda: context.query_gid(1, length), -1, "Failed to query gid")
     refused(lambda: context.query_gid(2, 0), errno.EINVAL, "Failed to query gid 0 of port 2")
@@ -224,7 +225,7 @@ def test_the_table_has_one_gid_and_room_for_more(context: Context) -> None:
 
 def test_the_gid_is_told_alike_in_every_way(context: Context) -> None:
     gid = context.query_gid(1, 0).gid
-    (entry,) = context.query_gid_table(16)
+    entry, _ = context.query_gid_table(16)
     assert entry.gid_str() == gid
     assert entry == context.query_gid_ex(1, 0)
     assert (entry.gid_index, entry.port_num) == (0, 1)
@@ -233,12 +234,12 @@ def test_the_gid_is_told_alike_in_every_way(context: Context) -> None:
 
 
 def test_the_table_is_refused_to_a_buffer_that_is_too_small(context: Context) -> None:
-    refused(lambda: context.query_gid_table(0), -errno.EINVAL, "Failed to query gid tables")
-    assert len(context.query_gid_table(1)) == 1
+    refused(lambda: context.query_gid_table(1), -errno.EINVAL, "Failed to query gid tables")
+    assert len(context.query_gid_table(2)) == 2
 
 
 def test_an_empty_entry_is_no_data_and_one_outside_is_invalid(context: Context) -> None:
-    refused(lambda: context.query_gid_ex(1, 1), errno.ENODATA, "in index 1")
+    refused(lambda: context.query_gid_ex(1, 2), errno.ENODATA, "in index 2")
     refused(lambda: context.query_gid_ex(1, 16), errno.EINVAL, "in index 16")
     refused(lambda: context.query_gid_ex(2, 0), errno.EINVAL, "port 2")
     refused(lambda: context.query_gid_ex(1, 0, flags=1), errno.EINVAL, "in index 0")

@@ -55,6 +55,7 @@ def test_requests_name_offsets_and_the_region_outlasts_the_descriptor(ends, path
     assert emulator.pyverbs.findings() == []
     status = transfer(peer, e.IBV_WR_RDMA_WRITE, peer.sge(0, 4), region.rkey, 4098)
     assert status == e.IBV_WC_REM_ACCESS_ERR
+    assert [each["kind"] for each in emulator.pyverbs.findings()] == ["remote_range"]
 
 
 def test_a_buffer_shares_its_bytes_and_closes_its_regions(ends):

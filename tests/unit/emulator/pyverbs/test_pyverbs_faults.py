@@ -49,14 +49,14 @@ def test_a_changed_gid_has_a_new_index_and_connections_go_on(device):
     gid = client.context.query_gid(1, 0)
     device.inject("gid_change")
     assert async_event(client.context) == e.IBV_EVENT_GID_CHANGE
-    (entry,) = client.context.query_gid_table(16)
-    assert (entry.gid_index, client.context.query_gid(1, 1).gid) == (1, gid.gid)
+    entry, _ = client.context.query_gid_table(16)
+    assert (entry.gid_index, client.context.query_gid(1, 2).gid) == (2, gid.gid)
 
     def path(index):
         return AHAttr(port_num=1, is_global=1, gr=GlobalRoute(dgid=gid, sgid_index=index))
 
     refused(partial(AH, client.pd, attr=path(0)), errno.EINVAL)
-    AH(client.pd, attr=path(1))
+    AH(client.pd, attr=path(2))
     client.qp.post_send(write(client, server))
     assert poll(client.cq)[0].status == SUCCESS
 

@@ -10,7 +10,7 @@ import pytest
 
 import emulator.pyverbs
 from emulator.devices import fabric
-from emulator.devices.forked_findings import MOST_REPEATS, ForkedFindings
+from emulator.devices.family_findings import MOST_REPEATS, FamilyFindings
 from emulator.findings.ledger import Findings
 from emulator.findings.reasons import Reason
 from emulator.pyverbs import libibverbs_enums as e
@@ -156,7 +156,7 @@ def test_the_command_ends_by_the_findings(tmp_path, form, code, said):
 
 
 ENDINGS = """
-import atexit, multiprocessing, os, signal, sys
+import atexit, multiprocessing, os, signal, sys, threading
 from emulator.pyverbs.wr import SGE, SendWR
 from tests.support.rdma.pyverbs_endpoints import connected, poll
 
@@ -197,7 +197,8 @@ def ending(steps, code, count, printed="", *options, marks=pytest.mark.slow):
         ending("err(); os._exit(0)", 7, 1),
         ending("err(); os._exit(-1)", 255, 1),
         ending("err(); atexit.register(os._exit, 0)", 7, 1),
-        ending("fork(lambda: os._exit(3)); os._exit(0)", 0, 0, "3"),
+        ending("threading.Timer(0.01, err).start()", 7, 1),
+        ending("fork(lambda: (connected('kvlane0'), os._exit(3))); os._exit(0)", 0, 0, "3"),
         ending("fork(err)", 0, 0, "0", "--ignore", "local_range:err"),
     ],
 )
@@ -206,8 +207,10 @@ def test_a_finding_counts_once_however_its_process_ends(
 ):
     options += "--error-exitcode", "7", "--summary", tmp_path / "summary.json"
     words = [sys.executable, "-m", "emulator.pyverbs", *options, "-c", ENDINGS, steps]
-    done = subprocess.run(words, env=environment(), capture_output=True, text=True)
+    env = environment() | {"TMPDIR": str(tmp_path)}
+    done = subprocess.run(words, env=env, capture_output=True, text=True)
     assert (done.returncode, done.stdout.split()) == (code, printed.split()), done.stderr
+    assert not list(tmp_path.rglob("pyverbs.py"))
     summary = json.loads(options[-1].read_text())
     assert summary["exit_code"] == code
     found = [(each["kind"], each["count"]) for each in summary["findings"]]
@@ -216,7 +219,7 @@ def test_a_finding_counts_once_however_its_process_ends(
 
 
 def test_a_child_passes_on_a_limited_number_of_repeats_and_each_new_kind(monkeypatch):
-    with closing(ForkedFindings("")) as findings:
+    with closing(FamilyFindings("")) as findings:
         with monkeypatch.context() as child:
             child.setattr("os.getpid", lambda: 0)
             child.setattr(Findings, "add", lambda *_: None)

@@ -178,8 +178,8 @@ def test_a_device_has_the_ids_and_limits_of_its_profile(card):
     told = Context(name=DEVICE).query_device()
     assert (told.vendor_id, told.vendor_part_id) == (0x02C9, 0xA2DC)
     assert (told.max_qp_wr, told.max_sge, told.max_qp_rd_atom) == (32768, 30, 16)
-    end = Endpoint(DEVICE, cap=QPCap(32768, 1, 30, 30))
-    explained(lambda: Endpoint(DEVICE, cap=QPCap(1, 1, 31, 1)), EINVAL, "at most 30")
+    end = Endpoint(DEVICE, cap=QPCap(2048, 32768, 30, 30))
+    explained(lambda: Endpoint(DEVICE, cap=QPCap(1, 1, 31, 1)), EINVAL, "use 0 to 30")
     attr = QPAttr()
     attr.max_dest_rd_atomic = 17
     explained(lambda: end.qp.to_rtr(attr), EINVAL, "use 0 to 16")

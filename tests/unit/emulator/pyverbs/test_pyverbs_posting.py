@@ -91,22 +91,23 @@ def test_a_list_is_posted_up_to_the_bad_one(device: str) -> None:
 
 
 def test_a_full_receive_queue_takes_what_fits(device: str) -> None:
-    client, server = connected(device, cap=QPCap(max_send_wr=4, max_recv_wr=2))
+    client, server = connected(device, cap=QPCap(max_send_wr=4, max_recv_wr=3))
+    server.qp.post_recv(server.recv_wr(0, 64, wr_id=0))
     third = server.recv_wr(0, 64, wr_id=3)
     second = server.recv_wr(0, 64, wr_id=2, next_wr=third)
     first = server.recv_wr(0, 64, wr_id=1, next_wr=second)
     bad = RecvWR()
     refused(lambda: server.qp.post_recv(first, bad), errno.ENOMEM)
     assert bad.wr_id == 3
-    for _ in range(2):
+    for _ in range(3):
         client.qp.post_send(client.send_wr())
-    assert [wc.wr_id for wc in poll(server.cq, 2)] == [1, 2]
+    assert [wc.wr_id for wc in poll(server.cq, 3)] == [0, 1, 2]
 
 
 def test_a_full_send_queue_refuses(device: str) -> None:
-    client, server = connected(device, cap=QPCap(max_send_wr=2, max_recv_wr=10))
-    # Nothing is received yet, so both requests stay outstanding.
-    for wr_id in (1, 2):
+    client, server = connected(device, cap=QPCap(max_send_wr=3, max_recv_wr=10))
+    # Nothing is received yet, so all requests stay outstanding.
+    for wr_id in (1, 2, 3):
         client.qp.post_send(client.send_wr(wr_id=wr_id))
     refused(lambda: client.qp.post_send(client.send_wr(wr_id=3)), errno.ENOMEM)
     for _ in range(2):

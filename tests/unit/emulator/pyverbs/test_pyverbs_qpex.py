@@ -255,12 +255,12 @@ def test_one_bad_request_and_none_of_the_batch_is_posted(device: str) -> None:
 
 
 def test_a_batch_that_does_not_fit_is_refused_whole(device: str) -> None:
-    cap = QPCap(max_send_wr=2, max_recv_wr=4)
+    cap = QPCap(max_send_wr=3, max_recv_wr=4)
     client, server = connected(device, send_ops=SENDS_ONLY, cap=cap)
-    for _ in range(3):
+    for _ in range(4):
         server.qp.post_recv(server.recv_wr(0, 8))
     begin(client.qp)
-    for _ in range(3):
+    for _ in range(4):
         client.qp.wr_send()
     refused(client.qp.wr_complete, errno.ENOMEM)
     assert client.cq.poll() == (0, [])

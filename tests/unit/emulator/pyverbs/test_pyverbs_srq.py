@@ -112,9 +112,9 @@ def test_attributes_can_be_queried_and_changed(pd: PD) -> None:
     srq.modify(SrqAttr(srq_limit=3), LIMIT)
     srq.modify(SrqAttr(max_wr=20), MAX_WR)
     attr = srq.query()
-    assert (attr.max_wr, attr.max_sge, attr.srq_limit) == (20, 2, 3)
-    refused(lambda: srq.modify(SrqAttr(srq_limit=21), LIMIT), errno.EINVAL)
-    refused(lambda: srq.modify(SrqAttr(max_wr=2), MAX_WR), errno.EINVAL)
+    assert (attr.max_wr, attr.max_sge, attr.srq_limit) == (31, 2, 3)
+    refused(lambda: srq.modify(SrqAttr(srq_limit=32), LIMIT), errno.EINVAL)
+    refused(lambda: srq.modify(SrqAttr(max_wr=1), MAX_WR), errno.EINVAL)
     refused(lambda: srq.modify(SrqAttr(max_wr=1 << 30), MAX_WR), errno.EINVAL)
     assert srq.query().max_wr == 20
 
@@ -138,9 +138,10 @@ def test_running_low_is_told_once(device: str) -> None:
 
 
 def test_a_full_queue_takes_what_fits(device: str) -> None:
-    client, server = connected(device, srq=lambda pd: srq_of(pd, 2))
+    client, server = connected(device, srq=lambda pd: srq_of(pd, 3))
     srq = server.srq
     assert srq is not None
+    srq.post_recv(receive(server, 0))
     third = receive(server, 3)
     second = receive(server, 2)
     first = receive(server, 1)
@@ -148,9 +149,9 @@ def test_a_full_queue_takes_what_fits(device: str) -> None:
     bad = RecvWR()
     refused(lambda: srq.post_recv(first, bad), errno.ENOMEM)
     assert bad.wr_id == 3
-    for _ in range(2):
+    for _ in range(3):
         client.qp.post_send(client.send_wr())
-    assert [wc.wr_id for wc in poll(server.cq, 2)] == [1, 2]
+    assert [wc.wr_id for wc in poll(server.cq, 3)] == [0, 1, 2]
 
 
 def test_too_many_elements_are_refused(device: str) -> None:
@@ -204,7 +205,7 @@ def test_a_context_creates_with_extended_attributes(pd: PD) -> None:
     refused(lambda: SRQ(pd.ctx, attr), errno.EINVAL)
     attr.pd = pd
     attr.srq_type = e.ibv_srq_type.IBV_SRQT_BASIC
-    assert SRQ(pd.ctx, attr).query().max_wr == 5
+    assert SRQ(pd.ctx, attr).query().max_wr == 7
     for kind in (e.ibv_srq_type.IBV_SRQT_XRC, e.ibv_srq_type.IBV_SRQT_TM):
         attr.srq_type = kind
         refused(lambda: SRQ(pd.ctx, attr), errno.EOPNOTSUPP)

@@ -1,17 +1,20 @@
 """The finding for a queue pair that is destroyed while a card would still send a large message.
 
-``c/verbs/large_sends.c`` chooses the message. The emulator finishes it, and a card need not.
+Each drop-in chooses the message. The emulator finishes it, and a card need not.
 """
 
 from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from emulator.findings.ledger import Findings
+from emulator.devices.port import Port
 from emulator.findings.reasons import Act, Reason
-from emulator.ibverbs.port import ProgramPort
-from emulator.ibverbs.requests import ORIGIN
 from kvlane.transport.verbs.enums import QpState, WrOpcode
+
+LARGE_BYTES = 1 << 20
+"""A card sends less within the time of a control call."""
+LONG_SENT_NS = 100_000_000
+"""A card has sent a gigabyte by then."""
 
 
 class LargeSend(NamedTuple):
@@ -31,9 +34,7 @@ def _has_unsent_bytes(qp: Any, send: LargeSend) -> bool:
     return bool(qp.sq_next < qp.sq_tail - send.later_sends and not is_repeating_all)
 
 
-def report_early_destroy(
-    port: ProgramPort, findings: Findings, index: int, send: LargeSend
-) -> None:
+def report_early_destroy(port: Port, index: int, send: LargeSend, origin: int) -> None:
     """Add the finding if a queue pair that is about to be destroyed has not sent ``send``."""
     if not send.nbytes:
         return
@@ -43,7 +44,7 @@ def report_early_destroy(
         if qp.state != QpState.RTS or not is_unsent:
             return
         post = engine.qps.send_at(qp, qp.sq_tail - send.later_sends - 1)
-        acts = Act("posted", post.origin), Act("destroyed", ORIGIN.get())
+        acts = Act("posted", post.origin), Act("destroyed", origin)
         place = f"{port.device.name}, queue pair {engine.qps.number(index):#x}"
     name = WrOpcode(send.opcode).name.removeprefix("RDMA_")
     cause = (
@@ -51,4 +52,4 @@ def report_early_destroy(
         "so a card may lose that message"
     )
     remedy = "wait for its completion, or give it up by moving the queue pair to ERR or RESET"
-    findings.add(Reason("early_destroy", cause, remedy, acts), place)
+    port.device.watch.findings.add(Reason("early_destroy", cause, remedy, acts), place)

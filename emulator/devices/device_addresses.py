@@ -14,7 +14,7 @@ from ipaddress import IPv6Address, ip_address
 from typing import NamedTuple
 
 from emulator.devices.config import FabricConfig
-from emulator.ibverbs.ipv4_gids import ipv4_gid_of
+from emulator.devices.ipv4_gids import ipv4_gid_of
 from emulator.link.netlink import AddressFlag, IpAddress, Netlink
 from emulator.nic.gid_table import GidRow
 from emulator.wire.gid import gid_ip, ip_gid

@@ -10,10 +10,10 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from emulator.devices.attributes import DeviceAttributes
-from emulator.ibverbs.layout import LIMITS
-from emulator.ibverbs.send_slots import BLOCK_BYTES, ELEMENT_BYTES, SendSlot
+from emulator.devices.send_slots import BLOCK_BYTES, ELEMENT_BYTES, SendSlot
 from emulator.nic.profiles import SOFT_ROCE, DeviceProfile
 from emulator.roce.attributes import FIELD_OF_BIT, QpAttributes, QpCaps, QpMask
+from emulator.roce.engine import EngineLimits
 from emulator.roce.state import MAX_INLINE_BYTES, MAX_RD_ATOMIC
 from kvlane.errors import VerbsError
 from kvlane.transport.verbs.enums import Mtu
@@ -37,22 +37,22 @@ def _require_size(
         raise error(f"{name} is {size}; use {least} to {most}")
 
 
-def device_attributes(profile: DeviceProfile = SOFT_ROCE) -> dict[str, int]:
+def device_attributes(limits: EngineLimits, profile: DeviceProfile = SOFT_ROCE) -> dict[str, int]:
     """Return the fields of ``ibv_device_attr`` that are numbers."""
-    max_qp = LIMITS.max_qps - 2
+    max_qp = limits.max_qps - 2
     return {
         **{name: getattr(DeviceAttributes, name) for name in _SAME_FOR_ALL_PROFILES},
         **dict.fromkeys(("max_qp_wr", "max_srq_wr"), profile.max_wr),
         **dict.fromkeys(("max_sge", "max_sge_rd", "max_srq_sge"), profile.max_sge),
         **dict.fromkeys(("max_qp_rd_atom", "max_qp_init_rd_atom"), profile.max_rd_atomic),
-        **dict.fromkeys(("max_mr", "max_mw"), LIMITS.max_mrs - 1),
+        **dict.fromkeys(("max_mr", "max_mw"), limits.max_mrs - 1),
         "vendor_id": profile.vendor_id,
         "vendor_part_id": profile.vendor_part_id,
         "max_qp": max_qp,
         "max_res_rd_atom": max_qp * profile.max_rd_atomic,
-        "max_cq": LIMITS.max_cqs,
+        "max_cq": limits.max_cqs,
         "max_cqe": profile.max_cqe,
-        "max_srq": LIMITS.max_srqs,
+        "max_srq": limits.max_srqs,
     }
 
 
@@ -83,7 +83,9 @@ def caps_of(wanted: QpCaps, *, has_srq: bool, profile: DeviceProfile = SOFT_ROCE
 
 
 def within_slots(caps: QpCaps, slot: SendSlot, profile: DeviceProfile) -> QpCaps:
-    """Return the sizes that a strict profile grants with such slots, or raise ``VerbsError``."""
+    """Return the sizes that a profile grants with such slots, or raise ``VerbsError``."""
+    if not profile.is_strict:
+        return caps
     most = profile.max_wr * BLOCK_BYTES // slot.nbytes
     if caps.max_send_wr > most:
         raise ProbedLimitError(

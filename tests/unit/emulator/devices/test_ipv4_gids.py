@@ -7,7 +7,7 @@ from ipaddress import IPv4Address
 import pytest
 
 from emulator.devices.config import FabricConfig
-from emulator.ibverbs.ipv4_gids import ipv4_gid_of, virtual_gid_of
+from emulator.devices.ipv4_gids import ipv4_gid_of, virtual_gid_of
 from emulator.ibverbs.server import DeviceServer
 from emulator.link.addressing import VirtualAddressing
 from emulator.roce.attributes import AddressHandle
