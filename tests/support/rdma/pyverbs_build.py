@@ -1,7 +1,8 @@
 """rdma-core's pyverbs, built for this Python. ``make pyverbs`` runs this module.
 
 A distribution's pyverbs fits only that distribution's Python, and PyPI has no wheel. The build is
-not optimised, so it takes about a minute of processor time. It stays in .tools/.
+not optimised, so it takes about a minute of processor time, and another for the vendors' modules.
+It stays in .tools/.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ VARIABLES = {"PYTHONPATH": str(PACKAGE.parent), "LD_LIBRARY_PATH": str(_BUILD / 
 """They give a program this pyverbs, with its libibverbs and its provider for soft-RoCE."""
 COMPLETE = _SOURCES / "complete"
 """This file exists once the package can be imported."""
+_WITH_VENDORS = _SOURCES / "complete-with-vendors"
 TESTS = _FOLDER / "alone/tests"
 """The upstream tests, away from the sources, whose folders would hide what was built."""
 _LOG_LINES = 15
@@ -41,12 +43,26 @@ def build(*, with_vendors: bool = False) -> None:
     if not COMPLETE.exists():
         print(f"building pyverbs in {_FOLDER}", flush=True)
         _configure()
-        modules = [each.stem for each in (_SOURCES / "pyverbs").glob("*.pyx")]
-        suffix = EXTENSION_SUFFIXES[0]
-        _run("ninja", "providers/rxe/all", *(f"python/pyverbs/{name}{suffix}" for name in modules))
+        _run("ninja", "providers/rxe/all", *_modules("pyverbs/*.pyx"))
         COMPLETE.touch()
-    if with_vendors:
-        _run("ninja")
+    if with_vendors and not _WITH_VENDORS.exists():
+        print(f"building the vendors' modules of pyverbs in {_FOLDER}", flush=True)
+        _mend_message()
+        _run("ninja", *_modules("pyverbs/providers/*/*.pyx"))
+        _WITH_VENDORS.touch()
+
+
+def _modules(pattern: str) -> list[str]:
+    """Ninja's targets for these sources."""
+    sources = (each.relative_to(_SOURCES) for each in _SOURCES.glob(pattern))
+    return [f"python/{each.with_suffix(EXTENSION_SUFFIXES[0])}" for each in sources]
+
+
+def _mend_message() -> None:
+    """Add the parenthesis that one error message lacks, without which Cython refuses its file."""
+    source = _SOURCES / "pyverbs/providers/mlx5/mlx5dv_flow.pyx"
+    cast = b"<Mlx5FlowActionAttr>attr)"
+    source.write_bytes(source.read_bytes().replace(b"{" + cast, b"{(" + cast))
 
 
 def _configure() -> None:
@@ -76,6 +92,6 @@ def _run(*command: str) -> None:
 
 if __name__ == "__main__":
     try:
-        build()
+        build(with_vendors=True)
     except (PyverbsBuildError, sdist.SdistError) as error:
         sys.exit(f"pyverbs: {error}")
