@@ -39,7 +39,7 @@ CHECKED ?= -m 'checked or not (slow or long)' tests/integration/agent/test_agent
 	$(addprefix tests/unit/dpu_agent/,cache data nvmeof offload segments tiers) \
 	$(addprefix tests/unit/,emulator/roce host_driver/command_queue kvlane/transport)
 
-.PHONY: help setup demo demo-cluster cluster-soak copies-soak test test-quick test-slow test-checked test-long test-nojit test-nojit-quick warm-check install-check entries wheel arm64 conda litmus deploy-check deploy-quick faults lost-agent upgrade-soak systemd store-soak model-soak offload-soak conformance conformance-soak c-programs c-programs-soak engines pyverbs interop interop-upstream roce-soak fuzz-soak crash-soak lint format proto bench bench-peers clean
+.PHONY: help setup demo demo-cluster cluster-soak copies-soak test test-quick test-slow test-checked test-long test-nojit test-nojit-quick warm-check install-check entries wheel arm64 conda litmus deploy-check deploy-quick faults lost-agent upgrade-soak systemd store-soak model-soak offload-soak conformance conformance-soak c-programs c-programs-soak engines pyverbs rdma-headers interop interop-upstream roce-soak fuzz-soak crash-soak lint format proto bench bench-peers clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' Makefile
@@ -148,10 +148,10 @@ model-soak: setup ## Compare real agents with a dictionary in ten long stories; 
 offload-soak: setup ## Compare 100,000 offload jobs with the libraries; kill and cancel others
 	$(BIN)/python -m tests.soak.offload $(ARGS)
 
-conformance: setup ## Run rdma-core's own tests on the emulated NIC; ARGS=...
+conformance: pyverbs rdma-headers ## Run rdma-core's own tests on the drop-in and the C libraries; ARGS=...
 	$(BIN)/python -m tests.conformance $(ARGS)
 
-conformance-soak: setup ## Run conformance twenty times to find flaky tests
+conformance-soak: pyverbs rdma-headers ## Run conformance twenty times to find flaky tests
 	$(BIN)/python -m tests.conformance --repeat 20 $(ARGS)
 
 c-programs: setup ## Run perftest, Mooncake, NIXL and others on emulated devices; update the docs
@@ -164,9 +164,13 @@ c-programs-soak: setup ## Start 10,000 RDMA programs, kill a quarter, and look f
 engines: ## Test vLLM, SGLang, LMCache and transformers; ARGS='vllm|others --newest'
 	scripts/engines $(ARGS)
 
-pyverbs: setup ## Build the real pyverbs for the tests of the hardware backend
+pyverbs: setup ## Build the real pyverbs for conformance and the tests of the hardware backend
 	scripts/install-tools pyverbs
 	$(BIN)/python -m tests.support.rdma.pyverbs_build
+
+# `kvlane run` builds the C libraries with these.
+rdma-headers:
+	[[ -e /usr/include/rdma/rdma_cma.h ]] || scripts/install-c-programs --quick
 
 interop: setup ## Test the emulated NIC against Linux soft-RoCE (root); ARGS=...
 	scripts/install-interop

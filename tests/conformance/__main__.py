@@ -1,4 +1,4 @@
-"""`python -m tests.conformance`: rdma-core's own tests against the drop-in for pyverbs."""
+"""`python -m tests.conformance`: rdma-core's own tests against the drop-in and the C libraries."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ from functools import cache
 from pathlib import Path
 
 from tests.conformance import crypto_details, machine, report, runner, sdist, verdict
-from tests.conformance.suite import CARD_OPTIONS, FLOOR, MODULES, TOTAL, listed_tests
+from tests.conformance.subjects import SUBJECTS, Subject
+from tests.conformance.suite import CARD_OPTIONS, MODULES, TOTAL, listed_tests
+from tests.support.rdma.pyverbs_build import PyverbsBuildError
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCUMENT = ROOT / "docs/internals/interop.md"
@@ -27,6 +29,9 @@ GOOD, BAD, NO_RESULT = 0, 1, 2
 def options(arguments: Sequence[str] | None) -> argparse.Namespace:
     """The parsed command line."""
     parser = argparse.ArgumentParser(prog="python -m tests.conformance", description=__doc__)
+    parser.add_argument(
+        "--subject", action="append", choices=SUBJECTS, help="only this subject; may be repeated"
+    )
     parser.add_argument(
         "--module",
         action="append",
@@ -59,22 +64,22 @@ def options(arguments: Sequence[str] | None) -> argparse.Namespace:
         action="append",
         default=[],
         metavar="OPTION",
-        help="an option of emulator.pyverbs; may be repeated",
+        help="an option of emulator.pyverbs and of kvlane run; may be repeated",
     )
     return parser.parse_args(arguments)
 
 
 def run_rounds(
-    tests: Path, scratch: Path, opts: argparse.Namespace
+    subject: Subject, tests: Path, scratch: Path, opts: argparse.Namespace
 ) -> Iterator[list[runner.ModuleRun]]:
     """The modules that were asked for, as many times as were asked for."""
 
     @cache
     def launch_with(*device_options: str) -> runner.Launch:
-        launcher = machine.drop_in([*opts.device_option, *device_options])
+        launcher = subject.launcher([*opts.device_option, *device_options])
         devices = machine.probe(launcher, machine.environment(ROOT, scratch))
         folder = Path(tempfile.mkdtemp(dir=scratch))
-        variables = machine.environment(ROOT, scratch, machine.make_programs(folder, devices))
+        variables = machine.environment(ROOT, scratch, subject.programs(folder, devices))
         variables[crypto_details.VARIABLE] = str(crypto_details.write(folder))
         return runner.Launch(launcher, variables, opts.timeout)
 
@@ -89,58 +94,81 @@ def run_rounds(
         yield [run_module(module, opts.seed + number) for module in opts.module or MODULES]
 
 
-def judge(rounds: Sequence[Sequence[runner.ModuleRun]], *, whole: bool) -> int:
+def judge(subject: Subject, rounds: Sequence[Sequence[runner.ModuleRun]], *, whole: bool) -> int:
     """Print everything about the rounds; the exit status."""
     runs = rounds[0] if len(rounds) == 1 else report.merged(rounds)
-    wrong = [text for one in rounds for text in verdict.complaints(one, whole=whole)]
+    wrong = [text for one in rounds for text in verdict.complaints(subject, one, whole=whole)]
     wrong = list(dict.fromkeys(wrong))
     wrong += [f"not the same in every round: {flake}" for flake in report.flakes(rounds)]
-    for part in (report.table(runs), report.skips(runs), report.failures(runs)):
+    for part in (report.table(runs), report.skips(subject, runs), report.failures(runs)):
         print(*part, "", sep="\n")
-    print(f"floor: {FLOOR} of {TOTAL}" + ("" if whole else ", not checked on a part"))
+    print(f"floor: {subject.floor} of {TOTAL}" + ("" if whole else ", not checked on a part"))
     for text in wrong:
         print(f"not good enough: {text}")
     if len(rounds) > 1:
-        clean = sum(not verdict.complaints(one, whole=whole) for one in rounds)
+        clean = sum(not verdict.complaints(subject, one, whole=whole) for one in rounds)
         print(f"{clean} of {len(rounds)} rounds were good; below, a test has its worst outcome")
-    print(report.summary(runs))
+    print(report.summary(subject, runs))
     return BAD if wrong else GOOD
 
 
-def run(opts: argparse.Namespace) -> int:
-    """Fetch, unpack, run, judge; the exit status."""
-    archive = sdist.obtain(sdist.cache_folder())
+def examine(
+    subject: Subject, tests: Path, scratch: Path, opts: argparse.Namespace
+) -> tuple[int, list[list[runner.ModuleRun]]]:
+    """Run and judge one subject, and write its tables; the exit status and the rounds."""
+    print(f"== {subject.name}", flush=True)
     whole = opts.module is None
+    rounds = []
+    for runs in run_rounds(subject, tests, scratch, opts):
+        rounds.append(runs)
+        if opts.repeat > 1:
+            summary = report.summary(subject, runs)
+            print(f"round {len(rounds)} of {opts.repeat}: {summary}", flush=True)
+    status = judge(subject, rounds, whole=whole)
+    if opts.write_docs and (status != GOOD or not whole):
+        print(
+            f"{DOCUMENT.name} keeps its tables of {subject.name}: "
+            "this is no good result of the whole suite",
+            file=sys.stderr,
+        )
+    elif opts.write_docs:
+        report.write_document(DOCUMENT, subject, rounds[-1])
+    return status, rounds
+
+
+def run(opts: argparse.Namespace) -> int:
+    """Fetch, unpack, and examine each subject; the exit status."""
+    archive = sdist.obtain(sdist.cache_folder())
+    results, bad = {}, []
     with tempfile.TemporaryDirectory(prefix="kvlane-conformance-") as folder:
         scratch = Path(folder)
         tests = sdist.unpack_tests(archive, scratch)
         if opts.list:
             names = [f"{m}: {t}" for m in opts.module or MODULES for t in listed_tests(tests, m)]
             print("\n".join(names))
-            return GOOD if len(names) >= TOTAL or not whole else BAD
-        rounds = []
-        for runs in run_rounds(tests, scratch, opts):
-            rounds.append(runs)
-            if opts.repeat > 1:
-                print(f"round {len(rounds)} of {opts.repeat}: {report.summary(runs)}", flush=True)
-    if opts.json:
-        opts.json.write_text(json.dumps(report.as_json(rounds), indent=1), encoding="utf-8")
-    status = judge(rounds, whole=whole)
-    if opts.write_docs and (status != GOOD or not whole):
-        print(
-            f"{DOCUMENT.name} stays as it is: this is no good result of the whole suite",
-            file=sys.stderr,
-        )
-    elif opts.write_docs:
-        report.write_document(DOCUMENT, rounds[-1])
-    return status
+            return GOOD if len(names) >= TOTAL or opts.module else BAD
+        for name in opts.subject or SUBJECTS:
+            status, rounds = examine(SUBJECTS[name], tests, scratch, opts)
+            results[name] = report.as_json(rounds)
+            if opts.json:
+                opts.json.write_text(json.dumps(results, indent=1), encoding="utf-8")
+            if status != GOOD:
+                bad.append(name)
+    if bad:
+        print(f"conformance: not good enough: {', '.join(bad)}")
+    return BAD if bad else GOOD
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """The program; 0 good, 1 not good enough, 2 no result."""
     try:
         return run(options(arguments))
-    except (sdist.SdistError, machine.ProbeError, subprocess.TimeoutExpired) as error:
+    except (
+        sdist.SdistError,
+        PyverbsBuildError,
+        machine.ProbeError,
+        subprocess.TimeoutExpired,
+    ) as error:
         print(f"conformance: no result: {error}", file=sys.stderr)
         return NO_RESULT
 

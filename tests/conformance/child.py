@@ -1,6 +1,6 @@
 """Runs one upstream module in a process of its own and reports each test as a line of JSON.
 
-Started by path, with the drop-in already in place (`python -m emulator.pyverbs child.py ...`),
+Started by path, with a pyverbs already in place (`python -m emulator.pyverbs child.py ...`),
 so it imports nothing of ours and knows nothing of the device.
 """
 

@@ -3,6 +3,7 @@
 The tests run `rdma link show -j` and `ip -j addr show IFNAME` to find a device's interface and
 address, and `cat` on a sysfs file for its P_Key. Linux does not know emulated devices, so programs
 with these names come first on PATH, answer those queries, and pass others to the real tools.
+`kvlane run` brings its own `rdma` and sysfs, which the tests then judge too.
 """
 
 from __future__ import annotations
@@ -14,8 +15,10 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
+
+from tests.support.rdma import pyverbs_build
 
 PORT = 1
 DEFAULT_PKEY = 0xFFFF
@@ -26,7 +29,7 @@ SYSFS = "/sys/class/infiniband"
 
 
 class ProbeError(Exception):
-    """The drop-in could not even list its devices."""
+    """A subject could not even list its devices."""
 
 
 @dataclass(frozen=True)
@@ -55,7 +58,7 @@ def probe(launcher: Sequence[str], environment: Mapping[str, str]) -> list[Devic
         check=False,
     )
     if done.returncode:
-        raise ProbeError(f"the drop-in did not list its devices:\n{done.stderr.strip()[-2000:]}")
+        raise ProbeError(f"the devices were not listed:\n{done.stderr.strip()[-2000:]}")
     return [Device(**entry) for entry in json.loads(done.stdout)]
 
 
@@ -81,6 +84,19 @@ def make_programs(folder: Path, devices: Sequence[Device]) -> Path:
     return programs
 
 
+def make_ip(folder: Path, devices: Sequence[Device]) -> Path:
+    """Write an `ip` that gives every interface the loopback address; the folder to put on PATH.
+
+    Under `kvlane run` a device names an interface of the machine, whose addresses may be any.
+    """
+    programs = folder / "bin"
+    programs.mkdir()
+    answer = json.dumps([_address(0, replace(devices[0], ip_address="127.0.0.1"))])
+    _program(programs, "ip", "-j addr show *", f"echo {shlex.quote(answer)}; exit")
+    _end_program(programs / "ip")
+    return programs
+
+
 def environment(root: Path, runtime: Path, programs: Path | None = None) -> dict[str, str]:
     """The environment of a child: our packages, and ``programs`` before those of the machine.
 
@@ -101,6 +117,16 @@ def environment(root: Path, runtime: Path, programs: Path | None = None) -> dict
 def drop_in(options: Sequence[str] = ()) -> tuple[str, ...]:
     """The command that runs a program on emulated devices."""
     return (sys.executable, "-m", "emulator.pyverbs", *options)
+
+
+def real_pyverbs(options: Sequence[str] = ()) -> tuple[str, ...]:
+    """The command that runs a program with rdma-core's pyverbs under `kvlane run`.
+
+    Builds that pyverbs if it is missing, or raises PyverbsBuildError.
+    """
+    pyverbs_build.build(with_vendors=True)
+    program = ("env", f"PYTHONPATH={pyverbs_build.PACKAGE.parent}", sys.executable)
+    return (sys.executable, "-m", "host_driver.cli.main", "run", *options, *program)
 
 
 def _link(device: Device) -> dict[str, object]:

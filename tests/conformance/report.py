@@ -9,18 +9,24 @@ from dataclasses import asdict, replace
 from pathlib import Path
 
 from tests.conformance.runner import FAILED, PASSED, SKIPPED, ModuleRun, Outcome
-from tests.conformance.verdict import ALLOWED_SKIPS, allowed_skip, count
+from tests.conformance.subjects import Subject
+from tests.conformance.verdict import count
 
 TRACEBACK_LINES = 12
 LOG_LINES = 60
-BEGIN, END = "<!-- results: begin -->", "<!-- results: end -->"
 
 
-def summary(runs: Sequence[ModuleRun]) -> str:
+def marks(subject: Subject) -> tuple[str, str]:
+    """The lines of a document between which a subject's tables stand."""
+    return f"<!-- {subject.name}: begin -->", f"<!-- {subject.name}: end -->"
+
+
+def summary(subject: Subject, runs: Sequence[ModuleRun]) -> str:
     """The last line of a run."""
     counted = count(runs)
     return (
-        f"conformance: {counted.passed} passed, {counted.failed} failed, {counted.skipped} skipped"
+        f"conformance of {subject.name}: "
+        f"{counted.passed} passed, {counted.failed} failed, {counted.skipped} skipped"
     )
 
 
@@ -32,9 +38,9 @@ def table(runs: Sequence[ModuleRun]) -> Iterator[str]:
         yield f"{run.module:<18}{passed:>8}{skipped:>9}{failed:>8}{run.seconds:>9.1f}"
 
 
-def skips(runs: Sequence[ModuleRun]) -> Iterator[str]:
+def skips(subject: Subject, runs: Sequence[ModuleRun]) -> Iterator[str]:
     """Every skip, under the name that allows it and the reason that the test gave."""
-    for name, reasons in _skips_by_name(runs).items():
+    for name, reasons in _skips_by_name(subject, runs).items():
         tests = sum(len(group) for group in reasons.values())
         yield f"skipped, {name}: {tests}"
         for reason, group in reasons.items():
@@ -88,13 +94,14 @@ def as_json(rounds: Sequence[Sequence[ModuleRun]]) -> list[list[dict[str, object
     return [[asdict(run) for run in runs] for runs in rounds]
 
 
-def write_document(path: Path, runs: Sequence[ModuleRun]) -> None:
+def write_document(path: Path, subject: Subject, runs: Sequence[ModuleRun]) -> None:
     """Put the tables of ``runs`` between the marks of a document."""
     text = path.read_text(encoding="utf-8")
-    pattern = re.compile(rf"{re.escape(BEGIN)}\n.*{re.escape(END)}", re.S)
+    begin, end = marks(subject)
+    pattern = re.compile(rf"{re.escape(begin)}\n.*{re.escape(end)}", re.S)
     if not pattern.search(text):
-        raise ValueError(f"{path} has no lines {BEGIN} and {END}")
-    block = "\n".join([BEGIN, *_markdown(runs), END])
+        raise ValueError(f"{path} has no lines {begin} and {end}")
+    block = "\n".join([begin, *_markdown(subject, runs), end])
     path.write_text(pattern.sub(lambda _: block, text), encoding="utf-8")
 
 
@@ -106,7 +113,7 @@ def _merged_module(runs: Sequence[ModuleRun], tests: Mapping[str, Outcome]) -> M
     return replace(worst, outcomes=tuple(tests.values()), seconds=seconds)
 
 
-def _markdown(runs: Sequence[ModuleRun]) -> Iterator[str]:
+def _markdown(subject: Subject, runs: Sequence[ModuleRun]) -> Iterator[str]:
     yield from ("", "| module | passed | skipped | failed |", "| --- | ---: | ---: | ---: |")
     for run in runs:
         passed, skipped, failed = (len(run.of(o)) for o in (PASSED, SKIPPED, FAILED))
@@ -114,19 +121,19 @@ def _markdown(runs: Sequence[ModuleRun]) -> Iterator[str]:
     counted = count(runs)
     yield f"| **all** | **{counted.passed}** | **{counted.skipped}** | **{counted.failed}** |"
     yield from ("", "| skipped | tests | why |", "| --- | ---: | --- |")
-    whys = {allowed.name: allowed.why for allowed in ALLOWED_SKIPS}
-    for name, reasons in _skips_by_name(runs).items():
+    whys = {allowed.name: allowed.why for allowed in subject.skips}
+    for name, reasons in _skips_by_name(subject, runs).items():
         tests = sum(len(group) for group in reasons.values())
         yield f"| {name} | {tests} | {whys.get(name, '')} |"
-    yield from ("", f"`{summary(runs)}`", "")
+    yield from ("", f"`{summary(subject, runs)}`", "")
 
 
-def _skips_by_name(runs: Sequence[ModuleRun]) -> dict[str, dict[str, list[str]]]:
+def _skips_by_name(subject: Subject, runs: Sequence[ModuleRun]) -> dict[str, dict[str, list[str]]]:
     """Name of the allowed skip -> reason -> tests."""
     found: dict[str, dict[str, list[str]]] = {}
     for run in runs:
         for skip in run.of(SKIPPED):
-            allowed = allowed_skip(skip.test, skip.detail)
+            allowed = subject.allowed_skip(skip.test, skip.detail)
             reasons = found.setdefault(allowed.name if allowed else "NOT ALLOWED", {})
             reasons.setdefault(skip.detail, []).append(f"{run.module}: {skip.test}")
     return found

@@ -18,6 +18,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from tests.conformance.sdist import SdistError
+from tests.conformance.subjects import DROP_IN
 from tests.conformance.suite import NEUTRAL_MODULES, listed_tests
 from tests.interop import network
 from tests.interop.__main__ import CONTROL_PORT, endpoint_program
@@ -41,14 +42,14 @@ Outcomes = dict[str, str]
 
 
 def on_emulator(scratch: Path) -> Outcomes:
-    """As ``make conformance`` runs them."""
+    """As ``make conformance`` runs them on the drop-in."""
     written = scratch / "conformance.json"
     command = [sys.executable, "-m", "tests.conformance", "--json", str(written)]
-    command += [f"--module={module}" for module in NEUTRAL_MODULES]
+    command += [f"--subject={DROP_IN.name}", *(f"--module={module}" for module in NEUTRAL_MODULES)]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     if not written.exists():
         raise RemoteError(f"conformance gave no result: {done.stderr[-800:]}")
-    (runs,) = json.loads(written.read_text())
+    (runs,) = json.loads(written.read_text())[DROP_IN.name]
     return {
         f"{run['module']}: {each['test']}": each["outcome"]
         for run in runs

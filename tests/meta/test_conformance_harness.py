@@ -16,7 +16,7 @@ from pathlib import Path, PurePosixPath
 import pytest
 
 from tests.conformance import crypto_details, machine, report, sdist
-from tests.conformance.__main__ import DOCUMENT, judge, options
+from tests.conformance.__main__ import DOCUMENT, judge, main, options
 from tests.conformance.runner import (
     FAILED,
     PASSED,
@@ -27,11 +27,13 @@ from tests.conformance.runner import (
     on_any_device,
     run_module,
 )
-from tests.conformance.suite import FLOOR, MODULES, TOTAL, listed_tests
-from tests.conformance.verdict import ALLOWED_SKIPS, allowed_skip, complaints
+from tests.conformance.subjects import C_LIBRARIES, DROP_IN, SUBJECTS, Subject
+from tests.conformance.suite import MODULES, TOTAL, listed_tests
+from tests.conformance.verdict import complaints
 from tests.support.repository import ROOT
 
 LONG_S = 60.0
+each_subject = pytest.mark.parametrize("subject", SUBJECTS.values(), ids=SUBJECTS)
 
 ARGS_PARSER = """
 class Parser:
@@ -166,14 +168,14 @@ def test_a_hang_is_reported_with_the_stack_and_costs_the_tests_behind_it(tmp_pat
     assert found["Hanging.test_a_passes"].outcome == PASSED
     assert found["Hanging.test_b_never_ends"].outcome == FAILED
     assert found["Hanging.test_c_comes_too_late"].outcome == FAILED
-    assert "fake: hung in Hanging.test_b_never_ends" in complaints([run], whole=False)
+    assert "fake: hung in Hanging.test_b_never_ends" in complaints(DROP_IN, [run], whole=False)
 
 
 def test_a_process_that_dies_is_reported(tmp_path: Path) -> None:
     run = run_fake(tmp_path, DYING)
     assert run.trouble == "ended with status 7 in Dying.test_dies"
     assert by_test(run)["Dying.test_dies"].outcome == FAILED
-    assert complaints([run], whole=False)
+    assert complaints(DROP_IN, [run], whole=False)
 
 
 def test_a_module_that_cannot_be_imported_fails_its_tests(tmp_path: Path) -> None:
@@ -182,27 +184,35 @@ def test_a_module_that_cannot_be_imported_fails_its_tests(tmp_path: Path) -> Non
     assert by_test(run)["Broken.test_never_seen"].outcome == FAILED
 
 
-def test_a_good_run_is_good() -> None:
+@each_subject
+def test_a_good_run_is_good(subject: Subject) -> None:
     skips = {
         f"CMTestCase.test_multicast_{n}": "Multicast is not supported on this device"
-        for n in range(TOTAL - FLOOR)
+        for n in range(TOTAL - subject.floor)
     }
-    assert complaints([run_of(FLOOR, 0, skips)], whole=True) == []
+    assert complaints(subject, [run_of(subject.floor, 0, skips)], whole=True) == []
 
 
-def test_a_failing_test_fails_the_run() -> None:
-    assert complaints([run_of(TOTAL, 1)], whole=True) == ["1 tests failed; none may"]
+@each_subject
+def test_a_failing_test_fails_the_run(subject: Subject) -> None:
+    assert complaints(subject, [run_of(TOTAL, 1)], whole=True) == ["1 tests failed; none may"]
 
 
-def test_too_few_passes_fail_the_run_though_every_skip_is_allowed() -> None:
-    skips = {f"A.test_{n}_xrc": "Create XRCD is not supported" for n in range(TOTAL - FLOOR + 1)}
-    run = run_of(FLOOR - 1, 0, skips)
-    assert complaints([run], whole=True) == [f"{FLOOR - 1} tests passed; at least {FLOOR} must"]
-    assert complaints([run], whole=False) == []
+@each_subject
+def test_too_few_passes_fail_the_run_though_every_skip_is_allowed(subject: Subject) -> None:
+    skips = {
+        f"A.test_{n}_xrc": "Create XRCD is not supported" for n in range(TOTAL - subject.floor + 1)
+    }
+    run = run_of(subject.floor - 1, 0, skips)
+    assert complaints(subject, [run], whole=True) == [
+        f"{subject.floor - 1} tests passed; at least {subject.floor} must"
+    ]
+    assert complaints(subject, [run], whole=False) == []
 
 
-def test_tests_that_get_lost_fail_the_run() -> None:
-    found = complaints([run_of(TOTAL - 1)], whole=True)
+@each_subject
+def test_tests_that_get_lost_fail_the_run(subject: Subject) -> None:
+    found = complaints(subject, [run_of(TOTAL - 1)], whole=True)
     assert found == [f"{TOTAL - 1} tests were found; there are {TOTAL}"]
 
 
@@ -212,7 +222,7 @@ def test_tests_that_get_lost_fail_the_run() -> None:
         ("MRTest.test_reg_mr", "Reg MR with access (1) is not supported"),
         ("CMTestCase.test_rdmacm_sync_traffic", "SkipTest occurred on passive side"),
         ("AHTest.test_create_ah", "No supported port is up, can't run traffic"),
-        ("DmaBufMRTest.test_x", "Allocating dmabuf is not supported by /dev/dri/renderD128"),
+        ("DmaBufMRTest.test_x", "Reg dma-buf MR is not supported by the RDMA driver"),
         ("Mlx5CryptoAPITest.test_x", "The device does not support wrapped DEK"),
         # An allowed reason, given by a test that has no right to it.
         ("QpExTestCase.test_qp_ex_rc_send", "Extended QP is not supported on this device"),
@@ -220,8 +230,9 @@ def test_tests_that_get_lost_fail_the_run() -> None:
         ("AtomicTest.test_xrc", "Create XRCD is not supported, nor is anything else"),
     ],
 )
-def test_a_skip_for_another_reason_fails_the_run(test: str, reason: str) -> None:
-    (complaint,) = complaints([run_of(skips={test: reason})], whole=False)
+@each_subject
+def test_a_skip_for_another_reason_fails_the_run(subject: Subject, test: str, reason: str) -> None:
+    (complaint,) = complaints(subject, [run_of(skips={test: reason})], whole=False)
     assert complaint == f"fake: {test} may not be skipped for: {reason}"
 
 
@@ -242,19 +253,59 @@ def test_a_skip_for_another_reason_fails_the_run(test: str, reason: str) -> None
     ],
 )
 def test_a_skip_that_is_allowed_has_a_name(test: str, reason: str, name: str) -> None:
-    allowed = allowed_skip(test, reason)
+    allowed = DROP_IN.allowed_skip(test, reason)
     assert allowed is not None
     assert allowed.name == name
+
+
+@pytest.mark.parametrize(
+    ("test", "reason"),
+    [
+        ("DMTest.test_create_dm", "Device memory is not supported"),
+        ("DmaBufMRTest.test_x", "Allocating dmabuf is not supported by /dev/dri/renderD128"),
+        ("DmaBufMRTest.test_dmabuf_read", "Device /dev/dri/renderD128 is not present"),
+        ("ParentDomainTrafficTest.test_x", "Parent Domain is not supported on this device"),
+        ("QpExTestCase.test_qp_ex_rc_flush", "Extended QP is not supported on this device"),
+        ("SharedPDTestCase.test_imported_rc_ex_rdma_write", "Importing a device is not supported"),
+    ],
+)
+def test_only_the_c_libraries_may_skip_what_they_lack(test: str, reason: str) -> None:
+    assert C_LIBRARIES.allowed_skip(test, reason)
+    assert not C_LIBRARIES.allowed_skip("QpExTestCase.test_qp_ex_rc_send", reason)
+    assert not DROP_IN.allowed_skip(test, reason)
+
+
+@pytest.mark.parametrize("failing", [None, *SUBJECTS])
+def test_both_subjects_run_and_either_fails_the_program(
+    failing: str | None,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.setattr(sdist, "obtain", lambda _cache: tmp_path)
+    monkeypatch.setattr(sdist, "unpack_tests", lambda *_: tmp_path)
+    monkeypatch.setattr(
+        "tests.conformance.__main__.run_rounds",
+        lambda subject, *_: [[run_of(TOTAL, subject.name == failing)]],
+    )
+    written = tmp_path / "all.json"
+    assert main(["--json", str(written)]) == (1 if failing else 0)
+    assert list(json.loads(written.read_text())) == list(SUBJECTS)
+    last = capsys.readouterr().out.splitlines()[-1]
+    assert last.endswith(f"not good enough: {failing}" if failing else "0 failed, 0 skipped")
 
 
 def test_summary_is_the_last_line_and_the_status_says_it_too(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    assert judge([[run_of(3)]], whole=False) == 0
-    assert capsys.readouterr().out.splitlines()[-1] == "conformance: 3 passed, 0 failed, 0 skipped"
-    assert judge([[run_of(3, 1)]], whole=False) == 1
+    assert judge(DROP_IN, [[run_of(3)]], whole=False) == 0
+    assert (
+        capsys.readouterr().out.splitlines()[-1]
+        == "conformance of drop-in: 3 passed, 0 failed, 0 skipped"
+    )
+    assert judge(DROP_IN, [[run_of(3, 1)]], whole=False) == 1
     printed = capsys.readouterr().out
-    assert printed.splitlines()[-1] == "conformance: 3 passed, 1 failed, 0 skipped"
+    assert printed.splitlines()[-1] == "conformance of drop-in: 3 passed, 1 failed, 0 skipped"
     assert "FAILED fake: B.test_0" in printed
 
 
@@ -265,10 +316,10 @@ def test_a_flake_fails_a_soak(capsys: pytest.CaptureFixture[str]) -> None:
     )
     assert report.flakes([[good], [good]]) == []
     assert report.flakes([[good], [bad], [good]]) == ["fake: A.test_1: 1 failed, 2 passed"]
-    assert judge([[good], [bad], [good]], whole=False) == 1
+    assert judge(DROP_IN, [[good], [bad], [good]], whole=False) == 1
     printed = capsys.readouterr().out
     assert "2 of 3 rounds were good" in printed
-    assert printed.splitlines()[-1] == "conformance: 1 passed, 1 failed, 0 skipped"
+    assert printed.splitlines()[-1] == "conformance of drop-in: 1 passed, 1 failed, 0 skipped"
 
 
 def test_a_test_on_two_devices_passes_on_either_and_fails_on_none() -> None:
@@ -369,6 +420,13 @@ def test_the_machine_describes_each_device(tmp_path: Path) -> None:
     assert ask(programs, "cat", f"{machine.SYSFS}/emu0/ports/1/pkeys/0") == "0xffff\n"
 
 
+def test_under_kvlane_run_only_ip_is_replaced_and_it_names_loopback(tmp_path: Path) -> None:
+    programs = machine.make_ip(tmp_path, [machine.Device("kvlane0", "192.0.2.7")])
+    assert [program.name for program in programs.iterdir()] == ["ip"]
+    (shown,) = json.loads(ask(programs, "ip", "-j", "addr", "show", "any0"))
+    assert shown["addr_info"][0]["local"] == "127.0.0.1"
+
+
 def test_other_questions_go_to_the_real_programs(tmp_path: Path) -> None:
     programs = machine.make_programs(tmp_path, [machine.Device("emu0", "127.0.0.1")])
     note = tmp_path / "a note"
@@ -376,9 +434,10 @@ def test_other_questions_go_to_the_real_programs(tmp_path: Path) -> None:
     assert ask(programs, "cat", str(note)) == "of mine\n"
 
 
-def test_modules_and_reasons_are_named_once() -> None:
+@each_subject
+def test_modules_and_reasons_are_named_once(subject: Subject) -> None:
     assert len(set(MODULES)) == len(MODULES)
-    names = [allowed.name for allowed in ALLOWED_SKIPS]
+    names = [allowed.name for allowed in subject.skips]
     assert len(set(names)) == len(names)
 
 
@@ -390,28 +449,34 @@ def test_a_module_that_there_is_not_is_refused() -> None:
 
 def test_tables_are_put_between_the_marks(tmp_path: Path) -> None:
     document = tmp_path / "a.md"
-    document.write_text(f"before\n{report.BEGIN}\nold\n{report.END}\nafter\n")
+    begin, end = report.marks(DROP_IN)
+    other = "\nother\n".join(report.marks(C_LIBRARIES))
+    document.write_text(f"before\n{begin}\nold\n{end}\n{other}\n")
     run = run_of(2, 0, {"A.test_xrc": "Create XRCD is not supported"})
-    report.write_document(document, [run])
+    report.write_document(document, DROP_IN, [run])
     text = document.read_text()
-    assert text.startswith(f"before\n{report.BEGIN}\n")
-    assert text.endswith(f"{report.END}\nafter\n")
+    assert text.startswith(f"before\n{begin}\n")
+    assert text.endswith(f"{end}\n{other}\n")
     assert "old" not in text
     assert "| fake | 2 | 1 | 0 |" in text
     assert "| XRC | 1 | extended reliable connections" in text
     document.write_text("no marks\n")
     with pytest.raises(ValueError, match="no lines"):
-        report.write_document(document, [run])
+        report.write_document(document, DROP_IN, [run])
 
 
-def test_the_document_has_a_good_result_of_every_module() -> None:
+@each_subject
+def test_the_document_has_a_good_result_of_every_module(subject: Subject) -> None:
     text = DOCUMENT.read_text()
-    assert f"at least {FLOOR} of the {TOTAL}" in " ".join(text.split())
-    block = text[text.index(report.BEGIN) : text.index(report.END)]
+    begin, end = report.marks(subject)
+    assert re.search(
+        rf"^\| `{subject.name}` .* at least {subject.floor} of the {TOTAL} ", text, re.M
+    )
+    block = text[text.index(begin) : text.index(end)]
     rows = re.findall(r"^\| (\w+) \| (\d+) \| (\d+) \| (\d+) \|$", block, re.M)
     assert [row[0] for row in rows] == list(MODULES)
     passed, skipped, failed = (sum(int(row[column]) for row in rows) for column in (1, 2, 3))
-    assert f"conformance: {passed} passed, {failed} failed, {skipped} skipped" in block
-    assert passed >= FLOOR
+    assert f"{subject.name}: {passed} passed, {failed} failed, {skipped} skipped" in block
+    assert passed >= subject.floor
     assert passed + skipped >= TOTAL
     assert failed == 0
