@@ -12,13 +12,13 @@ from emulator.nic.infiniband import SM_LID
 
 SCRIPT = r"""#!/bin/sh
 form=text
-while :; do
-    case $1 in
+for word; do
+    shift
+    case $word in
     -j* | --json | -[dp]*j*) form=json ;;
     -[dp]* | --details | --pretty) ;;
-    *) break ;;
+    *) set -- "$@" "$word" ;;
     esac
-    shift
 done
 case $1:${2:-show} in
 link:show | link:list | dev:show | dev:list) ;;

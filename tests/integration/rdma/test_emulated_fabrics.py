@@ -1,5 +1,6 @@
 """C programs see InfiniBand ports, separate networks, and devices that go and return."""
 
+import json
 import os
 import subprocess
 import sys
@@ -102,6 +103,18 @@ def test_a_device_may_come_late(rdma_devices):
     rdma_devices[0].set_faults("device_add")
     assert listed() == before
     assert before[0] >= 3
+
+
+@SLOW
+def test_rdma_takes_its_options_at_any_place(rdma_devices):
+    env = rdma_devices.server.environment(os.environ)
+
+    def names(words):
+        printed = subprocess.check_output(["rdma", *words.split()], env=env)
+        return [each["ifname"] for each in json.loads(printed)]
+
+    assert names("link show -j") == names("-j link") == ["kvlane0", "kvlane1"]
+    assert names("dev -d show kvlane1 --json") == ["kvlane1"]
 
 
 @SLOW
