@@ -124,7 +124,9 @@ class FabricConfig:
         "empty for none.",
         separator=",",
     )
-    seed: int = setting(0, "Seed of faults and first PSNs; 0 selects a random seed.")
+    seed: int = setting(
+        0, "Seed of faults, first PSNs and the sanitizer's choices; 0 selects a random seed."
+    )
     pcap: str = setting(
         "",
         "File that records every packet, for Wireshark (pcapng); empty for none. The device "

@@ -34,7 +34,7 @@ from emulator.nic.networks import NetworkMember, NoNeighbourError
 from emulator.nic.softnic import SoftNic
 from emulator.roce.attributes import AddressHandle, QpAttributes, QpMask
 from emulator.roce.engine import AsyncEvent, EngineLimits, RoceEngine
-from emulator.sanitizer.nic_sanitizer import THIS_PROCESS, MemoryCalls, NicSanitizer
+from emulator.sanitizer.nic_sanitizer import THIS_PROCESS, HeldSends, MemoryCalls, NicSanitizer
 from emulator.sanitizer.state import Order
 from emulator.wire.frames import Link
 from emulator.wire.gid import gid_halves, gid_ip
@@ -88,9 +88,9 @@ class Port:
         self.warn_once = lru_cache(_REMEMBERED_WARNINGS)(partial(_log.warning, "%s"))
         """Logs a text unless it was logged lately: a program may repeat it for each queue pair."""
         self.config = device.config
-        seed = self.config.seed + device.index if self.config.seed else secrets.randbits(64)
-        self.nic, self.mtu = _open_nic(device, self.limits, seed)
-        self.faults = Injector(self, device.name, random.Random(f"device faults {seed}"))
+        self._seed = self.config.seed + device.index if self.config.seed else secrets.randbits(64)
+        self.nic, self.mtu = _open_nic(device, self.limits, self._seed)
+        self.faults = Injector(self, device.name, random.Random(f"device faults {self._seed}"))
         self.gids: list[bytes] = list(self.nic.link.gids)
         """The GIDs that packets carry: 16 bytes each."""
         self.addresses = DeviceAddresses.of(self.config, device.index, self.gids, machine)
@@ -135,12 +135,23 @@ class Port:
     def _start(self) -> None:
         watch = self.device.watch
         with self.nic.engine() as engine:
-            self.sanitizer = watch.sanitize(engine, MemoryCalls()) if self.config.sanitize else None
+            if self.config.sanitize:
+                self._sanitize(engine, MemoryCalls())
             self.program = LocalProgram(
                 self.nic, engine, watch, self.sanitizer, is_strict=self.config.profile.is_strict
             )
             """This process as the user of the port."""
         self._thread.start()
+
+    def _sanitize(self, engine: RoceEngine, memory: MemoryCalls) -> NicSanitizer:
+        def spoil(held: HeldSends) -> None:
+            with self.nic.lock:
+                if self.is_open:
+                    with self.engine():
+                        sanitizer.spoil_receives(held)
+
+        self.sanitizer = sanitizer = self.device.watch.sanitize(engine, memory, self._seed, spoil)
+        return sanitizer
 
     @property
     def is_open(self) -> bool:

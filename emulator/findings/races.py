@@ -19,7 +19,7 @@ def race(engine: RoceEngine, qp: Any, mistake: Mistake, step: Step, detail: int)
     """Explain a mistake. The post of a peer's request is left to the caller."""
     if mistake == Mistake.CHANGED_TARGET:
         name = "receive" if step == Step.RECEIVE else "READ or atomic"
-        cause = f"the target of a {name} was changed after its payload had come, before its poll"
+        cause = f"the target of a {name} was changed before its poll, while a card may write it"
         remedy = "change it only before the post, or after the completion"
         return Reason("changed_buffer", cause, remedy, (Act("posted", detail),))
     subject, acts = _request_of(engine, qp, step)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import threading
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from typing import Any
@@ -14,7 +15,7 @@ from emulator.findings.waits import QueueUse, Waits, lost_card
 from emulator.injection.injector import Injector
 from emulator.roce.engine import RoceEngine
 from emulator.roce.state import Failure, Step
-from emulator.sanitizer.nic_sanitizer import MemoryCalls, NicSanitizer
+from emulator.sanitizer.nic_sanitizer import HeldSends, MemoryCalls, NicSanitizer
 from emulator.sanitizer.state import Mistake
 from emulator.wire.aeth import NakCode
 from emulator.wire.gid import gid_of_halves
@@ -24,6 +25,7 @@ from kvlane.transport.verbs.enums import WcStatus
 _log = logging.getLogger(__name__)
 _LAST_TRY_TIMEOUTS = 8
 """A try lasts up to four timeouts, and a busy NIC notices its end late."""
+_SPOIL_S = 0.01
 LOOK_EVERY_S = 1.0
 STALL_S = 5.0
 """A program's waits are explained after so long without progress."""
@@ -42,7 +44,8 @@ class DeviceWatch:
         self.findings = Findings(ignore)
         self._names: dict[RoceEngine, str] = {}
         self._injectors: dict[RoceEngine, Injector] = {}
-        self._sanitizers: list[NicSanitizer] = []
+        self._sanitizers: dict[RoceEngine, NicSanitizer] = {}
+        self._spoilers: dict[RoceEngine, Callable[[HeldSends], None]] = {}
         self._callbacks = Callbacks()
 
     def add(self, device: str, engine: RoceEngine, faults: Injector) -> None:
@@ -50,24 +53,31 @@ class DeviceWatch:
         self._names[engine], self._injectors[engine] = device, faults
         engine.tell_failures(self._callbacks.add(_guarded(partial(self._on_failure, engine))))
 
-    def sanitize(self, engine: RoceEngine, memory: MemoryCalls) -> NicSanitizer:
-        """Put a sanitizer between a watched transport engine and its memory."""
-        on_mistake = self._callbacks.add(_guarded(partial(self._on_mistake, engine)))
-        self._sanitizers.append(sanitizer := NicSanitizer(engine, memory, on_mistake))
-        return sanitizer
+    def sanitize(
+        self, engine: RoceEngine, memory: MemoryCalls, seed: int, spoil: Callable[[HeldSends], None]
+    ) -> NicSanitizer:
+        """Put a sanitizer between a watched transport engine and its memory.
+
+        ``spoil`` calls its ``spoil_receives`` with the engine's lock, for another device.
+        """
+        calls = (partial(each, engine) for each in (self._on_mistake, self._on_hold))
+        on_mistake, on_hold = (self._callbacks.add(_guarded(each)) for each in calls)
+        self._spoilers[engine] = spoil
+        self._sanitizers[engine] = NicSanitizer(engine, memory, on_mistake, on_hold, seed)
+        return self._sanitizers[engine]
 
     def hints(self) -> list[str]:
         """Return the facts that may explain a failed program without being mistakes."""
         hints = self.findings.probes()
         if self.findings.texts():
             return hints
-        if any(each.has_delayed_targets for each in self._sanitizers):
+        if any(each.has_delayed_targets for each in self._sanitizers.values()):
             hints.append(
                 "the sanitizer has kept the payload of receives, READs and atomics back until "
                 "their completions were polled; if data was wrong, look for an earlier read, "
                 "whose line -fsanitize=address names"
             )
-        if any(each.has_relaxed_writes for each in self._sanitizers):
+        if any(each.has_relaxed_writes for each in self._sanitizers.values()):
             hints.append(
                 "the sanitizer has reordered WRITEs to regions with relaxed ordering; if data was "
                 "wrong, wait for a completion, or keep the flag in an ordinary region"
@@ -109,6 +119,16 @@ class DeviceWatch:
         if step in (Step.WRITE, Step.ACCESS):
             reason = self._with_peers_post(qp, int(qp.expected_psn), reason)
         self._add(engine, qp, reason)
+
+    def _on_hold(self, engine: RoceEngine, qpn: int, waits: int, *_: int) -> None:
+        qp = engine.qps.table[qpn % len(engine.qps.table)]
+        peer, held = self._peer_of(qp), self._sanitizers[engine].held_sends(qp)
+        if peer is engine:
+            self._sanitizers[engine].spoil_receives(held)
+        elif peer in self._spoilers and held.lengths:  # the peer may be waiting for our lock
+            thread = threading.Thread(target=self._spoilers[peer], args=(held,), daemon=True)
+            thread.start()
+            thread.join(_SPOIL_S * waits)
 
     def _on_failure(self, engine: RoceEngine, failure: int, qpn: int, code: int, _: int) -> None:
         qp = engine.qps.table[qpn % len(engine.qps.table)]

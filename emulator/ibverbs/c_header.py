@@ -72,7 +72,7 @@ def _macros() -> dict[str, object]:
         "SHARED_QUEUES",
     )
     shared += ("WORK_QUEUES", "SLEEPERS")
-    sums = ("EXEMPT_BYTES", "SUM_MASK", "SUM_SHIFT")
+    sums = ("EXEMPT_BYTES", "SUM_MASK", "SUM_SHIFT", "FIRST_POSTS", "PLACES")
     limits = ("MAX_SGE", "MAX_INLINE_BYTES", "MAX_MESSAGE_BYTES", "CQ_INDEX_MASK")
     route = [f"grh.{name}" for name in qp_words.ROUTE_FIELDS]
     return {

@@ -128,8 +128,10 @@ class ProgramPort(Port):
             if self.config.sanitize:
                 has_fault = bridge.address + layout.offset_of(state.BRIDGE, "has_fault")
                 below = MemoryCalls(*memory, payload.FINISH_WRITES.address, has_fault)
-                self.sanitizer = self.device.watch.sanitize(engine, below)
-                record.obey, bridge.page["sanitizes"] = self.sanitizer.obey_address, 1
+                record.obey, bridge.page["sanitizes"] = (
+                    self._sanitize(engine, below).obey_address,
+                    1,
+                )
         self.nic.keep_events()
         self.nic.cover_link(bridge)
         self.at_close += [self._unshare_counts, bridge.close]

@@ -2,14 +2,16 @@
 
 Until its poll, a target has **spoilt** bytes, which are neither the old nor the new ones. So a
 program that counts on the old ones is wrong too, and one that changes them is found. Bytes that the
-payload does not change stay, since benchmarks send from the buffer into which they receive.
+payload does not change stay, since benchmarks send from the buffer into which they receive. The
+target of a held request is spoilt ahead, and gets its old bytes back just before the payload.
 
 The NIC's own reads and writes see all earlier bytes, because they land those first.
 """
 
 from __future__ import annotations
 
-from emulator.roce.state import ADDRESS_MASK, Mr, Qp, Step, cq_at, nic_at, qp_at
+from emulator.roce._memory_kernels import local_address
+from emulator.roce.state import ADDRESS_MASK, Mr, Qp, Rqe, Step, Wqe, cq_at, nic_at, qp_at
 from emulator.sanitizer._delay_kernels import place_of, spend_delay
 from emulator.sanitizer.state import (
     LATE_WRITE,
@@ -34,6 +36,7 @@ _EARLY_BYTES = 64
 """The end of a WRITE, which overtakes its body where the order is relaxed: one cache line."""
 _PIECE_BYTES = 64 << 10
 _SPOILING_BITS, _OTHER_SPOILING_BITS = 0xA5, 0x5A
+_LOCAL_WRITE = int(AccessFlags.LOCAL_WRITE)
 _ENTRY_BYTES = LATE_WRITE.itemsize
 
 
@@ -76,6 +79,7 @@ def report_change(sanitizer: Sanitizer, mistake: int, step: int, qpn: int, detai
 @kernel
 def _spoil(sanitizer: Sanitizer, target: int, nbytes: int, unspoilt_bytes: int) -> None:
     """Give a target the spoilt bytes for the payload at the end of the stage."""
+    is_ahead = late_write_at(sanitizer.coming, 0).is_ahead
     offset = sanitizer.stage_used
     old = bytes_at(readable(sanitizer, target, nbytes, 0), nbytes)
     new = bytes_at(sanitizer.stage + offset, nbytes)
@@ -83,7 +87,7 @@ def _spoil(sanitizer: Sanitizer, target: int, nbytes: int, unspoilt_bytes: int) 
     for at in range(nbytes):
         difference = old[at] ^ new[at]
         bits = _OTHER_SPOILING_BITS if difference == _SPOILING_BITS else _SPOILING_BITS
-        spoilt[at] = new[at] ^ (bits if difference != 0 else 0)
+        spoilt[at] = new[at] ^ (bits if difference | is_ahead else 0)
     for at in range(min(unspoilt_bytes, nbytes)):
         spoilt[at] = old[at]
     _put(sanitizer, target, sanitizer.spoilt + offset, nbytes)
@@ -134,7 +138,8 @@ def land_steps(sanitizer: Sanitizer, step: int, qpn: int) -> None:
     """Land the payload of one kind of step, for a queue pair or for ``ANY_QP``."""
     for index in range(sanitizer.late_count):
         late = late_write_at(sanitizer.lates, index)
-        if late.length != 0 and late.step == step and (qpn == ANY_QP or late.qpn == qpn):
+        is_meant = qpn == ANY_QP or (late.qpn == qpn and late.is_ahead == 0)
+        if late.length != 0 and late.step == step and is_meant:
             _check_and_land(sanitizer, late)
 
 
@@ -210,7 +215,7 @@ def expect(sanitizer: Sanitizer, step: int, qp: Qp, origin: int, nbytes: int) ->
     coming.step, coming.qpn, coming.origin, coming.length = step, qp.qpn, origin, nbytes
     coming.cq = qp.send_cq if step == Step.FETCH.value else qp.recv_cq
     coming.cq_tail = cq_at(nic.cqs, coming.cq).tail
-    coming.due = nic.now + UNPOLLED_NS
+    coming.due, coming.is_ahead = nic.now + UNPOLLED_NS, 0
 
 
 @kernel
@@ -246,7 +251,8 @@ def _entry_for(sanitizer: Sanitizer, target: int) -> LateWrite:
         last = late_write_at(sanitizer.lates, sanitizer.late_count - 1)
         follows = last.length != 0 and last.target + last.length == target
         is_alike = last.step == coming.step and last.qpn == coming.qpn
-        if follows and is_alike and last.cq_tail == coming.cq_tail:
+        is_alike &= last.cq_tail == coming.cq_tail and last.is_ahead == coming.is_ahead
+        if follows and is_alike:
             return last
     check(sanitizer.late_count < MAX_LATE_WRITES)
     copy(sanitizer.lates + sanitizer.late_count * _ENTRY_BYTES, sanitizer.coming, _ENTRY_BYTES)
@@ -256,6 +262,48 @@ def _entry_for(sanitizer: Sanitizer, target: int) -> LateWrite:
     sanitizer.delayed_targets += late.step != Step.WRITE.value
     nic_at(sanitizer.nic, 0).late_writes += 1
     return late
+
+
+@kernel
+def _stage(sanitizer: Sanitizer, target: int, source: Address[bytes], nbytes: int) -> None:
+    late = _entry_for(sanitizer, target)
+    unspoilt_bytes = sanitizer.unspoilt_bytes if late.length == 0 else 0
+    late.length += nbytes
+    copy(sanitizer.stage + sanitizer.stage_used, source, nbytes)
+    if late.step != Step.WRITE.value:
+        _spoil(sanitizer, target, nbytes, unspoilt_bytes)
+    sanitizer.stage_used += nbytes
+
+
+@kernel
+def _is_free(sanitizer: Sanitizer, target: int, nbytes: int) -> bool:
+    """Whether the stage has room for a range, and nothing of it yet."""
+    is_free = sanitizer.late_count < MAX_LATE_WRITES
+    for index in range(sanitizer.late_count):
+        late = late_write_at(sanitizer.lates, index)
+        is_free &= not overlap(late.target, late.length, target, nbytes)
+    return bool(is_free and sanitizer.stage_used + nbytes <= STAGE_BYTES)
+
+
+@kernel
+def spoil_ahead(sanitizer: Sanitizer, step: int, qp: Qp, request: Wqe | Rqe, left: int) -> None:
+    """Spoil the first bytes of a target whose payload only a hold keeps away."""
+    nic = nic_at(sanitizer.nic, 0)
+    expect_target(sanitizer, step, qp, request.origin, left)
+    coming = late_write_at(sanitizer.coming, 0)
+    left, coming.length, coming.is_ahead = coming.length, 0, 1
+    for index in range(request.num_sge):
+        key, address = request.sge_lkey[index], request.sge_addr[index]
+        nbytes = min(request.sge_length[index], left)
+        left -= nbytes
+        target = int(local_address(nic, qp.pd, key, address, nbytes, _LOCAL_WRITE))
+        if target == NULL or not _is_free(sanitizer, target, nbytes):
+            continue
+        for start in range(target, target + nbytes, _PIECE_BYTES):
+            piece_bytes = min(_PIECE_BYTES, target + nbytes - start)
+            _stage(sanitizer, start, readable(sanitizer, start, piece_bytes, 0), piece_bytes)
+    if sanitizer.memory != NULL:
+        call(sanitizer.finish_writes, sanitizer.memory, 0, 0, 0)
 
 
 def _write(address: Address[Sanitizer], target: int, source: Address[bytes], nbytes: int) -> int:
@@ -268,13 +316,7 @@ def _write(address: Address[Sanitizer], target: int, source: Address[bytes], nby
     late_bytes = min(nbytes, int(coming.length))
     if late_bytes > 0:
         coming.length -= late_bytes
-        late = _entry_for(sanitizer, target)
-        unspoilt_bytes = sanitizer.unspoilt_bytes if late.length == 0 else 0
-        late.length += late_bytes
-        copy(sanitizer.stage + sanitizer.stage_used, source, late_bytes)
-        if coming.step != Step.WRITE.value:
-            _spoil(sanitizer, target, late_bytes, unspoilt_bytes)
-        sanitizer.stage_used += late_bytes
+        _stage(sanitizer, target, source, late_bytes)
     if late_bytes < nbytes:
         _put(sanitizer, target + late_bytes, source + late_bytes, nbytes - late_bytes)
     return 0

@@ -1,7 +1,4 @@
-"""The checks of sends: their payload must not change, and they may need a fence.
-
-A send is held until its poster polls, so that the program wins each race with the NIC.
-"""
+"""The checks of sends: their payload must not change, and they may need a fence."""
 
 from __future__ import annotations
 
@@ -9,21 +6,17 @@ import numpy as np
 
 from emulator.roce._memory_kernels import WORD_BYTES
 from emulator.roce._mkey_kernels import is_mkey
-from emulator.roce.state import ADDRESS_MASK, OWNER_SHIFT, Nic, Qp, Step, Wqe, cq_at, nic_at, wqe_at
-from emulator.sanitizer._delay_kernels import place_of, spend_delay
-from emulator.sanitizer._late_kernels import land_steps, overlap, qp_of, readable, report_change
+from emulator.roce.state import ADDRESS_MASK, OWNER_SHIFT, Nic, Qp, Step, Wqe, nic_at, wqe_at
+from emulator.sanitizer._hold_kernels import ATOMICS, READ, fetches, hold_newest
+from emulator.sanitizer._late_kernels import land_steps, overlap, readable, report_change
 from emulator.sanitizer._piece_kernels import list_pieces
 from emulator.sanitizer.state import (
     EXEMPT_BYTES,
-    HOLD_NS,
-    MAX_HOLDS,
     PIECE,
     SUM_MASK,
     SUM_SHIFT,
-    Hold,
     Mistake,
     Sanitizer,
-    hold_at,
     late_write_at,
     piece_in,
 )
@@ -35,25 +28,12 @@ from kvlane.transport.verbs.enums import SendFlags, WrOpcode
 
 _FENCE_SCAN = 256
 """A send is compared with so many unfinished ones before it."""
-_FREE_HOLDS = 4
-"""A place has so many vain holds outside the budget."""
-_PARTIAL_RELEASES = 16
-"""The polls of a place that let only one signaled send go. Each costs a round trip."""
-_NOT_BEGUN = 1 << 62
-"""The end of a hold until the next turn, which knows the time."""
 _SUM_PIECE_BYTES = 4096
 """No sum overflows within a piece of this size."""
 _PIECE_BYTES = PIECE.itemsize
-_READ = int(WrOpcode.RDMA_READ)
-_ATOMICS = (int(WrOpcode.ATOMIC_CMP_AND_SWP), int(WrOpcode.ATOMIC_FETCH_AND_ADD))
 _WRITES = (int(WrOpcode.RDMA_WRITE), int(WrOpcode.RDMA_WRITE_WITH_IMM))
 
 _halves_at = array_accessor(np.dtype(np.uint32))
-
-
-@kernel
-def _fetches(wqe: Wqe) -> bool:
-    return bool(wqe.opcode == _READ or wqe.opcode in _ATOMICS)
 
 
 @kernel
@@ -131,8 +111,8 @@ def _sends_from(sanitizer: Sanitizer, count: int, start: int, nbytes: int) -> bo
 
 @kernel
 def _overwrites(wqe: Wqe, earlier: Wqe) -> bool:
-    writes = wqe.opcode in _WRITES or wqe.opcode in _ATOMICS
-    if not writes or earlier.opcode != _READ or earlier.rkey != wqe.rkey:
+    writes = wqe.opcode in _WRITES or wqe.opcode in ATOMICS
+    if not writes or earlier.opcode != READ or earlier.rkey != wqe.rkey:
         return False
     if earlier.length < WORD_BYTES:  # programs flush their WRITEs so, and ignore the result
         return False
@@ -152,7 +132,7 @@ def _check_fence(sanitizer: Sanitizer, qp: Qp, wqe: Wqe, sources: int) -> None:
     """
     for index in range(sanitizer.late_count):
         late = late_write_at(sanitizer.lates, index)
-        is_fetched = late.step == Step.FETCH.value and late.qpn == qp.qpn
+        is_fetched = late.step == Step.FETCH.value and late.qpn == qp.qpn and late.is_ahead == 0
         if is_fetched and _sends_from(sanitizer, sources, late.target, late.length):
             wqe.posted_sum = 0
             if qp.fenced_before != qp.sq_tail - 1:
@@ -160,7 +140,7 @@ def _check_fence(sanitizer: Sanitizer, qp: Qp, wqe: Wqe, sources: int) -> None:
                 return
     for position in range(max(qp.sq_head, qp.sq_tail - 1 - _FENCE_SCAN), qp.sq_tail - 1):
         earlier = wqe_at(qp.sq, position % qp.sq_size)
-        if not _fetches(earlier):
+        if not fetches(earlier):
             continue
         depends = False
         targets = sanitizer.earlier_pieces
@@ -176,82 +156,6 @@ def _check_fence(sanitizer: Sanitizer, qp: Qp, wqe: Wqe, sources: int) -> None:
 
 
 @kernel
-def _hold(sanitizer: Sanitizer, qp: Qp, wqe: Wqe, owner: int) -> None:
-    nic = nic_at(sanitizer.nic, 0)
-    is_free = place_of(sanitizer, wqe.origin).vain_holds < _FREE_HOLDS
-    may_hold = sanitizer.hold_count < MAX_HOLDS and (is_free or nic.now >= sanitizer.holds_from)
-    qp.release_origin = 0
-    if may_hold and owner != 0 and qp.held_until == 0:
-        qp.held_from, qp.held_until = qp.sq_tail - 1, _NOT_BEGUN
-        hold = hold_at(sanitizer.holds, sanitizer.hold_count)
-        hold.qpn, hold.owner, hold.origin = qp.qpn, owner, wqe.origin
-        hold.is_partly_released = 0
-        sanitizer.hold_count += 1
-
-
-@kernel
-def _end_hold(sanitizer: Sanitizer, index: int, change: int) -> None:
-    hold, last = hold_at(sanitizer.holds, index), hold_at(sanitizer.holds, sanitizer.hold_count - 1)
-    place = place_of(sanitizer, hold.origin)
-    place.vain_holds = min(max(place.vain_holds + change, 0), _FREE_HOLDS)
-    qp_of(sanitizer, hold.qpn).held_until = 0
-    hold.qpn, hold.owner, hold.origin = last.qpn, last.owner, last.origin
-    hold.is_partly_released = last.is_partly_released
-    sanitizer.hold_count -= 1
-
-
-@kernel
-def _release_first(sanitizer: Sanitizer, hold: Hold, qp: Qp) -> bool:
-    """Let the sends up to the first signaled one go, if others follow; else return False.
-
-    A program that takes one completion for two sends then changes the second in time.
-    """
-    place = place_of(sanitizer, hold.origin)
-    if qp.held_until == 0 or qp.sq_next > qp.held_from:  # it has been reset or flushed
-        return False
-    cq = cq_at(nic_at(sanitizer.nic, 0).cqs, qp.send_cq)
-    if hold.is_partly_released and (qp.sq_head < qp.held_from or cq.head < cq.tail):
-        return True
-    if place.partial_releases == _PARTIAL_RELEASES:
-        return False
-    for position in range(qp.held_from, qp.sq_tail - 1):
-        flags = wqe_at(qp.sq, position % qp.sq_size).send_flags
-        if qp.sq_sig_all or flags & SendFlags.SIGNALED.value:
-            qp.held_from, qp.held_until = position + 1, _NOT_BEGUN
-            hold.is_partly_released = 1
-            place.partial_releases += 1
-            return True
-    return False
-
-
-@kernel
-def release_holds(sanitizer: Sanitizer, owner: int, origin: int) -> None:
-    """Let a program's sends leave, because of the poll at ``origin``."""
-    for index in range(sanitizer.hold_count - 1, -1, -1):
-        hold = hold_at(sanitizer.holds, index)
-        if hold.owner == owner:
-            qp = qp_of(sanitizer, hold.qpn)
-            qp.release_origin = origin
-            if qp.in_use == 0 or not _release_first(sanitizer, hold, qp):
-                _end_hold(sanitizer, index, -1)
-
-
-@kernel
-def time_holds(sanitizer: Sanitizer) -> None:
-    """Give new holds their end, and end those that no poll has ended."""
-    now = nic_at(sanitizer.nic, 0).now
-    for index in range(sanitizer.hold_count - 1, -1, -1):
-        hold = hold_at(sanitizer.holds, index)
-        qp = qp_of(sanitizer, hold.qpn)
-        if qp.held_until == _NOT_BEGUN:
-            qp.held_until = now + HOLD_NS
-        elif now >= qp.held_until:
-            if place_of(sanitizer, hold.origin).vain_holds == _FREE_HOLDS:
-                sanitizer.holds_from = spend_delay(sanitizer.holds_from, now, HOLD_NS)
-            _end_hold(sanitizer, index, 1)
-
-
-@kernel
 def check_post(sanitizer: Sanitizer, qp: Qp) -> None:
     """Check the newest send, and hold it."""
     nic, wqe = nic_at(sanitizer.nic, 0), wqe_at(qp.sq, (qp.sq_tail - 1) % qp.sq_size)
@@ -260,7 +164,7 @@ def check_post(sanitizer: Sanitizer, qp: Qp) -> None:
     configures = wqe.opcode == WrOpcode.CONFIGURE_MKEY.value
     count = 0 if configures else list_pieces(sanitizer, qp, qp.sq_tail - 1, sanitizer.pieces)
     wqe.summed_place = 0
-    if count == 0 or _fetches(wqe) or wqe.length <= EXEMPT_BYTES:
+    if count == 0 or fetches(wqe) or wqe.length <= EXEMPT_BYTES:
         wqe.posted_sum = 0
     elif _uses_mkey(nic, wqe):
         wqe.posted_sum = _sum_pieces(sanitizer, count)
@@ -271,11 +175,11 @@ def check_post(sanitizer: Sanitizer, qp: Qp) -> None:
         wqe.posted_sum = 0
     if wqe.send_flags & SendFlags.FENCE.value:
         qp.fenced_before = qp.sq_tail - 1
-    _check_fence(sanitizer, qp, wqe, 0 if _fetches(wqe) else count)
+    _check_fence(sanitizer, qp, wqe, 0 if fetches(wqe) else count)
     if wqe.send_flags & SendFlags.FENCE.value:
         land_steps(sanitizer, Step.FETCH.value, qp.qpn)
-    if count != 0 and (wqe.posted_sum != 0 or _fetches(wqe)):
-        _hold(sanitizer, qp, wqe, piece_in(sanitizer.pieces, 0).start >> OWNER_SHIFT)
+    if count != 0 and (wqe.posted_sum != 0 or fetches(wqe)):
+        hold_newest(sanitizer, qp, wqe, piece_in(sanitizer.pieces, 0).start >> OWNER_SHIFT)
 
 
 @kernel

@@ -17,9 +17,17 @@ from emulator.roce.state import (
     rqe_at,
     wqe_at,
 )
+from emulator.sanitizer import _hold_kernels as holds
 from emulator.sanitizer import _late_kernels as late
 from emulator.sanitizer import _send_kernels as sends
-from emulator.sanitizer.state import ASAN_FREE_BYTES, Mistake, Order, Sanitizer, sanitizer_at
+from emulator.sanitizer.state import (
+    ASAN_FREE_BYTES,
+    QPN_BITS,
+    Mistake,
+    Order,
+    Sanitizer,
+    sanitizer_at,
+)
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.calls import call, exported
 from kvlane.kernels.native.records import Address
@@ -80,7 +88,7 @@ def _follow(address: Address[Sanitizer], step: int, qpn: int, detail: int) -> in
     sanitizer = sanitizer_at(address, 0)
     qp = late.qp_of(sanitizer, qpn)
     if step == Step.TURN.value:
-        sends.time_holds(sanitizer)
+        holds.time_holds(sanitizer)
         late.land_due(sanitizer)
     elif step == Step.POST.value:
         sends.check_post(sanitizer, qp)
@@ -106,9 +114,11 @@ def _follow(address: Address[Sanitizer], step: int, qpn: int, detail: int) -> in
 def _obey(address: Address[Sanitizer], order: int, start: int, detail: int) -> int:
     sanitizer = sanitizer_at(address, 0)
     if order == Order.RELEASE.value:
-        sends.release_holds(sanitizer, start >> OWNER_SHIFT, detail)
+        holds.release_holds(sanitizer, start >> OWNER_SHIFT, detail)
     elif order == Order.LAND.value:
         late.land_polled(sanitizer)
+    elif order == Order.SPOIL_RECEIVE.value:
+        holds.spoil_receive(sanitizer, late.qp_of(sanitizer, start), start >> QPN_BITS, detail)
     elif order == Order.NOTE_ASAN.value:
         sanitizer.unspoilt_bytes = ASAN_FREE_BYTES
     else:

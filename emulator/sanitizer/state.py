@@ -12,6 +12,10 @@ from kvlane.kernels.native.records import Address, Function, dtype_of
 
 HOLD_NS = 20_000_000
 """A send waits so long for its poster's next poll."""
+PROMPT_NS = 100_000
+"""A hold that lasts longer spoils its targets, since a card might have written them by then."""
+FIRST_POSTS = 16
+"""So many posts of a line wait until their targets are spoilt."""
 RELAXED_NS = 5_000_000
 """The body of a WRITE to a region with relaxed ordering comes so long after its end."""
 UNPOLLED_NS = 1_000_000_000
@@ -22,7 +26,8 @@ MAX_PIECES = 64
 """The pieces of memory that are followed for one send."""
 STAGE_BYTES = 16 << 20
 PLACES = 4096
-"""Origins that are equal modulo this number share a ``Place``."""
+"""Origins that are equal modulo this number share a ``Place`` while both are in use."""
+QPN_BITS = 24
 EXEMPT_BYTES = 8
 """A send up to this size may be a counter, of which the peer may get any value."""
 ASAN_FREE_BYTES = 8
@@ -44,7 +49,7 @@ class Mistake(IntEnum):
     FREED = 3
     """A region in use, with its key."""
     CHANGED_TARGET = 4
-    """The target of a receive, READ or atomic between its payload and its poll, with its origin."""
+    """The target of a receive, READ or atomic while a card might write it, with its origin."""
 
 
 class Order(IntEnum):
@@ -60,6 +65,9 @@ class Order(IntEnum):
     """The detail's bytes are unmapped, so their payload has nowhere to go."""
     NOTE_ASAN = 4
     """The program has AddressSanitizer."""
+    SPOIL_RECEIVE = 5
+    """A peer holds a SEND of the detail's bytes. In place of an address stand the QP number, and
+    above ``QPN_BITS`` the receives that come before that of the SEND."""
 
 
 class Sanitizer:
@@ -72,6 +80,8 @@ class Sanitizer:
     finish_writes: Address[Function]  # after it, the sources of ``write`` are free
     has_fault: Address[int]  # not 0 while those may have failed to read; or NULL
     on_mistake: Address[Function]  # (Mistake, Step, QP number, detail)
+    on_hold: Address[Function]  # (QP number, whether to wait): have the peer spoil its receives
+    random: int  # state of the generator that ends holds early
     places: Address[Place]
     pieces: Address[Piece]  # those of the send that is being checked
     earlier_pieces: Address[Piece]
@@ -96,8 +106,12 @@ class Sanitizer:
 class Place:
     """The record of the requests from one source line."""
 
+    origin: int
+    used_ns: int
     vain_holds: int  # those that no poll has ended, less those that one has
     partial_releases: int
+    posts: int
+    slow_holds: int  # the latest holds in a row that have lasted beyond PROMPT_NS
     is_unpolled: int  # 1 once its payload has landed without a poll
 
 
@@ -115,6 +129,8 @@ class Hold:
     owner: int
     origin: int
     is_partly_released: int
+    is_slow: int
+    ends: int  # 0 until the next turn
 
 
 class LateWrite:
@@ -129,6 +145,7 @@ class LateWrite:
     cq: int  # it lands when this queue is polled beyond the next field
     cq_tail: int
     due: int
+    is_ahead: int  # 1 if it has the old bytes, since the payload is still to come
 
 
 SANITIZER, PLACE, PIECE = map(dtype_of, (Sanitizer, Place, Piece))

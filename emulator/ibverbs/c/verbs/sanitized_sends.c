@@ -62,6 +62,13 @@ static bool uses_mkey(struct kv_context *context, const struct kv_wqe *work)
 
 void kv_sanitize_send(struct kv_context *context, struct kv_qp *qp, struct kv_wqe *work)
 {
+    static uint8_t posts[KV_PLACES];
+    uint8_t *count = &posts[work->origin % KV_PLACES];
+
+    if (work->num_sge && LOAD(*count) < KV_FIRST_POSTS) {
+        STORE(*count, LOAD(*count) + 1);
+        context->awaits_server = true;
+    }
     if (uses_mkey(context, work)) /* only the server knows the memory behind it */
         context->awaits_server = true;
     else if (!kv_fetches(work->opcode) && work->num_sge && work->length > KV_EXEMPT_BYTES)
