@@ -130,11 +130,9 @@ class Waits:
         return f"{sender}, which has no send outstanding", remedy
 
 
-def unacknowledged_events(count: int, origin: int, acknowledging: str) -> Reason:
-    """Explain a call that waits until events have passed an ``acknowledging`` function."""
-    cause = f"a call waits for the acknowledgement of {count} events"
-    remedy = f"pass each event to {acknowledging} first"
-    return Reason(WAIT, cause, remedy, (Act("called", origin),))
+def waiting_call(line: str, origin: int) -> Reason:
+    """Explain a call that waits, by a line with the cause and the remedy."""
+    return Reason(WAIT, line, "", (Act("called", origin),))
 
 
 def lost_card(origin: int) -> Reason:

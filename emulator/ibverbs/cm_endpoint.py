@@ -14,6 +14,7 @@ from emulator.cm import events
 from emulator.cm.addresses import SocketAddress, device_of, source_towards
 from emulator.cm.endpoint import Endpoint, News, Pending
 from emulator.cm.rendezvous import EPHEMERAL_PORTS, Claim
+from emulator.cm.states import CmState
 from emulator.devices.event_queue import EventQueue
 from emulator.roce.attributes import QpAttributes
 from emulator.wire.errors import WireError
@@ -22,6 +23,7 @@ from kvlane.errors import VerbsError
 
 _log = logging.getLogger(__name__)
 _LISTENER_GRACE_S, _LISTENER_POLL_S = 1.0, 0.005
+_ENDED = CmState.REJ_SENT, CmState.SIDR_REP_SENT, CmState.CLOSED
 _source_ports = itertools.count(secrets.randbelow(len(EPHEMERAL_PORTS)))
 """A client's port only names it to its peer, so the port needs no claim."""
 
@@ -35,6 +37,14 @@ class ProgramEndpoint(Endpoint):
     reuses_address = False
     is_closed = False
     _ipv6_claim: Claim | None = None
+
+    @property
+    def expects_events(self) -> bool:
+        """Whether a peer can cause an event."""
+        if self._comm_id is None:
+            return self._listener is not None
+        with self.service.manager() as manager:
+            return manager.state(self._comm_id) not in _ENDED
 
     def reserve(self, local: SocketAddress) -> None:
         """Bind, and keep others from the port. Port 0 becomes a free port."""

@@ -12,7 +12,7 @@ from emulator.cm.events import rdma_cm_event_type
 from emulator.cm.terms import MAX_ACK_TIMEOUT_CODE
 from emulator.devices.event_queue import EventQueue
 from emulator.devices.fabric import RdmaDevice
-from emulator.findings.waits import unacknowledged_events
+from emulator.findings.waits import waiting_call
 from emulator.ibverbs import cm_words, qp_words
 from emulator.ibverbs.cm_endpoint import ProgramEndpoint
 from emulator.ibverbs.port import ProgramPort
@@ -112,6 +112,20 @@ class CmSession:
         route, peer = cm_words.route_words(news.endpoint), cm_words.peer_words(event, news)
         return Reply([owner.handle, news.event_type, news.status, *route, *peer])
 
+    def on_explain_silence(self, channel: int) -> None:
+        """Add a note on a wait for an event, unless one can still come."""
+        queue = self._channels.get(channel)
+        if any(each.events is queue and each.expects_events for each in self._ids.values()):
+            return
+        why = (
+            "no ID of its channel listens, connects or is connected; listen or connect first, "
+            "and disconnect only once; an idle event thread looks so too"
+            if queue is not None
+            else "its channel is destroyed; end the thread first"
+        )
+        line = f"a call waits for an event of librdmacm, but {why}"
+        self._devices[0].watch.findings.add(waiting_call(line, ORIGIN.get()))
+
     # IDs
 
     def on_create_id(self, handle: int, channel: int, space: int) -> None:
@@ -131,11 +145,6 @@ class CmSession:
         if handle not in self._ids:
             raise OSError(errno.EBADF, f"the ID {_NOT_OURS}")
         self._ids.pop(handle).close()
-
-    def on_explain_unacknowledged(self, count: int) -> None:
-        """Add the note for an ID whose destruction or migration waits."""
-        note = unacknowledged_events(count, ORIGIN.get(), "rdma_ack_cm_event")
-        self._devices[0].watch.findings.add(note)
 
     def on_set_option(self, handle: int, name: int, value: int) -> None:
         """Set an option of an ID."""

@@ -137,11 +137,16 @@ OPTIONAL: dict[tuple[QpState, QpState], dict[QpType, QpMask]] = {
 """Attributes that a transition may set in addition."""
 
 
-def require_modify(kind: QpType, current: QpState, wanted: QpState, mask: QpMask) -> None:
+def require_modify(
+    kind: QpType, current: QpState, wanted: QpState, mask: QpMask, *, forgives: bool = False
+) -> None:
     """Raise ``VerbsError`` unless the transition is legal and ``mask`` fits it."""
-    require_transition(current, wanted)
     required = REQUIRED.get((current, wanted), {}).get(kind, _NONE)
     optional = OPTIONAL.get((current, wanted), {}).get(kind, _NONE)
+    if forgives and not mask & _M.STATE and current != QpState.RESET:
+        optional |= OPTIONAL[QpState.SQD, QpState.SQD][kind]  # these are safe under traffic
+    else:
+        require_transition(current, wanted)
     transition = f"{kind.name} from {current.name} to {wanted.name}"
     if missing := required & ~mask:
         raise VerbsError(f"{transition} also needs {_names(missing)}")

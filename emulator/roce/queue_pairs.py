@@ -92,6 +92,8 @@ class QpTable:
         """The algorithm for queue pairs that connect from now on."""
         self.dcqcn = DcqcnSettings()
         self.inflow_bytes = 0
+        self.forgives = False
+        """Like soft-RoCE, take more attributes without a transition, and more READs than agreed."""
         self.longest_backoff_ns = 1 << 62
         """Retries wait ever longer for an acknowledgement, but a longer timeout than this stays."""
 
@@ -270,7 +272,7 @@ class QpTable:
         current = self.state(index)
         wanted = new.qp_state if mask & QpMask.STATE else current
         kind = QpType(int(self.table[index].kind))
-        require_modify(kind, current, wanted, mask)
+        require_modify(kind, current, wanted, mask, forgives=self.forgives)
         require_values(new, mask, Mtu.from_bytes_size(int(self._nic.port_mtu)), len(self.pkeys))
         if mask & QpMask.AV and new.ah.sgid_index >= len(self._gids):
             raise VerbsError(f"ah.sgid_index: the port has no GID {new.ah.sgid_index}")
@@ -326,7 +328,8 @@ class QpTable:
         if mask & QpMask.MAX_QP_RD_ATOMIC:
             qp.max_rd_atomic = known.max_rd_atomic
         if mask & QpMask.MAX_DEST_RD_ATOMIC:
-            qp.max_dest_rd_atomic = known.max_dest_rd_atomic
+            agreed = known.max_dest_rd_atomic
+            qp.max_dest_rd_atomic = MAX_RD_ATOMIC if agreed and self.forgives else agreed
         if mask & QpMask.MIN_RNR_TIMER:
             qp.min_rnr_timer = known.min_rnr_timer
         flow = entropy_port(int(qp.flow_label), int(qp.qpn), int(qp.remote_qpn))

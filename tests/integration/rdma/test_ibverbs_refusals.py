@@ -15,7 +15,7 @@ from emulator.devices.config import FabricConfig
 from emulator.ibverbs.libraries import SOURCES
 from emulator.ibverbs.server import DeviceServer
 from tests.support.programs import environment
-from tests.support.rdma.verbs_checks import SOURCE, require_headers
+from tests.support.rdma.verbs_checks import SOURCE, build_program, require_headers
 
 REASONS = {
     "rsockets": "rsocket is refused: the emulated device has no rsockets",
@@ -78,6 +78,29 @@ def test_a_probe_is_printed_only_if_the_program_fails(program: Path, status: int
     words = [sys.executable, "-m", "host_driver.cli.main", "run", "sh", "-c", script]
     done = subprocess.run(words, env=environment(), capture_output=True, text=True)
     assert (done.returncode, done.stderr.count("no XRC")) == (status, bool(status))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "kind"),
+    [
+        ("more_reads_than_agreed", "read_depth"),
+        ("attributes_without_state", "refused_call"),
+        ("unset_poll_options", "refused_call"),
+        ("invalidation_with_old_payload", "local_key"),
+        ("long_datagram", "send_length"),
+    ],
+)
+def test_the_default_device_takes_what_soft_roce_takes_and_a_card_does_not(
+    tmp_path: Path, name: str, kind: str
+) -> None:
+    words, endings = [str(build_program("forgiven", tmp_path)), name], []
+    for like in "soft-roce", "connectx":
+        with DeviceServer(FabricConfig(like=like)) as server:
+            done = subprocess.run(words, env=server.environment(os.environ), timeout=120)
+        kinds = [each["kind"] for each in server.findings.as_mapping()["findings"]]
+        endings.append((done.returncode, kinds))
+    assert endings == [(0, ["refused_call"] if name == "long_datagram" else []), (1, [kind])]
 
 
 def test_no_source_refuses_without_a_reason() -> None:

@@ -14,7 +14,7 @@ from emulator.devices.config import FabricConfig
 from emulator.ibverbs.server import DeviceServer
 from tests.support.programs import environment
 from tests.support.rdma.races import build_races, lines_in, named_lines, scenes
-from tests.support.rdma.verbs_checks import build_program
+from tests.support.rdma.verbs_checks import SOURCE, build_program
 from tests.support.waiting import wait_until
 
 SLOW = pytest.mark.slow
@@ -32,6 +32,32 @@ HANGS = {
     "hang_destroyed_id": "pass each event to rdma_ack_cm_event",
     "hang_migrated_id": "pass each event to rdma_ack_cm_event",
 }
+UNACKNOWLEDGED = "1 events; pass each event to ibv_ack_cq_events or ibv_ack_async_event"
+SILENT = "no ID of its channel listens, connects or is connected; listen or connect first"
+ENDLESS_CALLS = {
+    "destroy_ep": UNACKNOWLEDGED,
+    "destroy_qp_with_cq_event": UNACKNOWLEDGED,
+    "destroy_qp_with_async_event": UNACKNOWLEDGED,
+    "destroy_srq": UNACKNOWLEDGED,
+    "destroy_listener": "1 events; pass each event to rdma_ack_cm_event",
+    "unaccepted": "1 events; accept or destroy each ID from rdma_get_request",
+    "get_send_comp": "no send and no receive of its queue is outstanding; post one",
+    "get_recv_comp": "which has no send outstanding; an idle server looks so too",
+    "get_request": SILENT,
+    "disconnect_again": SILENT,
+    "get_cm_event": SILENT,
+    "destroyed_channel": "its channel is destroyed; end the thread first",
+    "get_cq_event": "a channel that no queue has; pass it to ibv_create_cq",
+    "poll_again": "ibv_start_poll has taken; call ibv_end_poll",
+    "poll_after_other_thread": "ibv_start_poll has taken; call ibv_end_poll",
+    "batch_again": "ibv_wr_start has taken; call ibv_wr_complete or ibv_wr_abort",
+    "post_in_batch": "ibv_wr_start has taken; call ibv_wr_complete or ibv_wr_abort",
+}
+
+
+@pytest.fixture(scope="module")
+def waits(tmp_path_factory):
+    return build_program("waits", tmp_path_factory.mktemp("waits"), "-g", "-lrdmacm")
 
 
 @pytest.fixture(scope="module")
@@ -116,6 +142,36 @@ def test_a_hang_is_explained_while_it_lasts_and_is_no_finding(program, name, mon
         findings = server.findings
         wait_until(lambda: any(named_lines(name) <= lines_in(each) for each in notes()))
     assert findings.texts() == []
+
+
+@SLOW
+@pytest.mark.parametrize("name", ENDLESS_CALLS)
+def test_an_endless_call_gets_a_note_with_cause_remedy_and_line(waits, name, monkeypatch):
+    monkeypatch.setattr("emulator.findings.watch.STALL_S", 0)
+    before, _ = SOURCE.with_name("waits.c").read_text().split(f"CASE({name},")
+    parts = ENDLESS_CALLS[name], f"waits.c:{before.count('\n') + 1}"
+
+    def is_explained():
+        assert process.poll() is None
+        notes = server.findings.texts(of_waits=True)
+        return any(all(part in note for part in parts) for note in notes)
+
+    with (
+        DeviceServer(FabricConfig()) as server,
+        subprocess.Popen([waits, name], env=server.environment(os.environ)) as process,
+    ):
+        try:
+            wait_until(is_explained)
+        finally:
+            process.kill()
+    assert server.findings.texts() == []
+
+
+@SLOW
+def test_a_listener_for_datagrams_ends_while_an_id_that_it_has_accepted_lives(waits):
+    with DeviceServer(FabricConfig()) as server:
+        variables = server.environment(os.environ)
+        subprocess.run([waits, "accepted_datagrams"], env=variables, check=True, timeout=120)
 
 
 def test_a_hang_is_explained_when_a_signal_ends_it(program, monkeypatch):

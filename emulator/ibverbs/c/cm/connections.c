@@ -37,8 +37,12 @@ int rdma_connect(struct rdma_cm_id *id, struct rdma_conn_param *given)
 
 int rdma_accept(struct rdma_cm_id *id, struct rdma_conn_param *given)
 {
-    if (id->ps == RDMA_PS_UDP)
-        return kv_minus_one(offer(id, "accept", given));
+    if (id->ps == RDMA_PS_UDP) {
+        int error = offer(id, "accept", given);
+        if (!error && kv_id_of(id)->is_synchronous)
+            kv_drop_event(id); /* no later event replaces the request's */
+        return kv_minus_one(error);
+    }
     int error = id->qp ? kv_start_qp(id, given) : 0;
     return kv_minus_one(error ?: COMPLETED(id, offer(id, "accept", given)));
 }

@@ -84,7 +84,7 @@ void rdma_destroy_event_channel(struct rdma_event_channel *channel)
     free(channel);
 }
 
-static void drop_event(struct rdma_cm_id *id)
+void kv_drop_event(struct rdma_cm_id *id)
 {
     if (id->event)
         rdma_ack_cm_event(id->event);
@@ -93,7 +93,7 @@ static void drop_event(struct rdma_cm_id *id)
 
 int kv_complete(struct rdma_cm_id *id)
 {
-    drop_event(id);
+    kv_drop_event(id);
     if (rdma_get_cm_event(id->channel, &id->event))
         return errno;
     return id->event->status > 0 ? ECONNREFUSED : -id->event->status;
@@ -113,7 +113,7 @@ static int attach(struct rdma_cm_id *id, struct rdma_event_channel *shared, cons
         return error;
     }
     if (kv_id_of(id)->is_synchronous) {
-        drop_event(id);
+        kv_drop_event(id);
         rdma_destroy_event_channel(id->channel);
     }
     id->channel = channel;
@@ -155,7 +155,7 @@ int rdma_destroy_id(struct rdma_cm_id *id)
 
     if (error)
         return kv_minus_one(error);
-    drop_event(id);
+    kv_drop_event(id);
     kv_await_acknowledgements(kv_id_of(id));
     if (kv_id_of(id)->is_synchronous)
         rdma_destroy_event_channel(id->channel);
@@ -298,6 +298,19 @@ static int begin_wait(struct wait *wait)
     return channel ? EAGAIN : DESTROYED;
 }
 
+static bool has_news(struct wait *wait, int timeout_ms)
+{
+    return TEMP_FAILURE_RETRY(poll(wait->watched, COUNT(wait->watched), timeout_ms));
+}
+
+static bool await_news(struct wait *wait)
+{
+    if (has_news(wait, KV_PATIENCE_S * 1000))
+        return true;
+    ASK(wait->channel, NULL, "explain_silence");
+    return has_news(wait, -1);
+}
+
 /* A waiting thread holds no lock and no memory, so the program may cancel it. */
 int rdma_get_cm_event(struct rdma_event_channel *channel, struct rdma_cm_event **result)
 {
@@ -307,13 +320,12 @@ int rdma_get_cm_event(struct rdma_event_channel *channel, struct rdma_cm_event *
     int error = kv_session.fd < 0 ? REFUSE(__func__, EBADF, KV_INHERITED) : begin_wait(&wait);
     bool blocks = awaited == channel;
 
-    while (error == EAGAIN &&
-           TEMP_FAILURE_RETRY(poll(wait.watched, COUNT(wait.watched), blocks ? -1 : 0)))
+    while (error == EAGAIN && (blocks ? await_news(&wait) : has_news(&wait, 0)))
         error = take_event(&wait, result);
     /* A waiting thread stays blocked in Linux when its channel is destroyed, and rping relies on
      * that. A thread that was between two calls blocks too, since only the timing differs. */
     while (error == DESTROYED && blocks)
-        pause();
+        await_news(&(struct wait){.watched = {{.fd = -1}, {.fd = -1}}});
     if (error == DESTROYED)
         error = REFUSE(__func__, EBADF, "the event channel is destroyed; create another");
     return kv_minus_one(error);

@@ -64,6 +64,7 @@ extern struct kv_channel kv_session;
 void kv_lock(void);
 void kv_unlock(void);
 void kv_acknowledge(struct kv_id *id);
+void kv_drop_event(struct rdma_cm_id *id);
 void kv_await_acknowledgements(struct kv_id *id);
 
 void kv_read_path(struct ibv_ah_attr *path, const int64_t *words);

@@ -57,12 +57,15 @@ void kv_await_acknowledgements(struct kv_id *id)
     struct timespec limit;
 
     clock_gettime(CLOCK_REALTIME, &limit);
-    limit.tv_sec += KV_UNACKNOWLEDGED_S;
+    limit.tv_sec += KV_PATIENCE_S;
     kv_lock();
     while (id->unacknowledged && pthread_cond_timedwait(&acknowledged, &lock, &limit) != ETIMEDOUT)
         ;
     if (id->unacknowledged)
-        KV_ASK(&kv_session, NULL, "explain_unacknowledged", id->unacknowledged);
+        EXPLAIN_WAIT("a call waits for the acknowledgement of %u events; %s first",
+                     id->unacknowledged,
+                     id->is_synchronous ? "accept or destroy each ID from rdma_get_request"
+                                        : "pass each event to rdma_ack_cm_event");
     while (id->unacknowledged)
         pthread_cond_wait(&acknowledged, &lock);
     kv_unlock();

@@ -79,7 +79,8 @@ struct kv_cq {
         struct ibv_cq public;
         struct ibv_cq_ex extended;
     };
-    pthread_mutex_t lock; /* recursive, since a program may call verbs in mid-poll */
+    pthread_mutex_t lock; /* recursive, since a queue pair may name one queue twice */
+    pthread_mutex_t poll_lock; /* from ibv_start_poll to ibv_end_poll; it is taken first */
     struct kv_cq_page *page;
     int64_t number;
     struct kv_cqe current; /* the completion that ibv_wc_read_* describe */
@@ -298,7 +299,10 @@ void kv_spoil_unset_fields(struct kv_cqe *cqe);
 int kv_removal_error(struct ibv_context *context);
 void kv_read_variables(void);
 int kv_destruction_error(struct ibv_context *context, int error);
-/* acknowledgements.c */
+/* acknowledgements.c. `kv_enter` takes a lock that a program holds between two of its calls. */
+void kv_enter(pthread_mutex_t *section, const char *start, const char *end);
+#define ENTER_BATCH(qp)                                                                            \
+    kv_enter(&(qp)->batch_lock, "ibv_wr_start", "ibv_wr_complete or ibv_wr_abort")
 void kv_await_acknowledgements(struct ibv_context *context, pthread_mutex_t *mutex,
                                pthread_cond_t *changed, const uint32_t *balance);
 /* loans.c */

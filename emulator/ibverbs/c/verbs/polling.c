@@ -1,6 +1,8 @@
 /* Reading completions. */
 #include "objects.h"
 
+static struct kv_cq *own(struct ibv_cq_ex *cq) { return (struct kv_cq *)cq; }
+
 /* Note who waits, for the explanation of a hang. The server asks about once a second. */
 static void tell_poller(struct kv_cq *cq)
 {
@@ -23,7 +25,7 @@ static void free_requests(struct kv_cq *cq)
 }
 
 /* Move the oldest completion to `current`. The caller holds the queue's lock. */
-static int take(struct kv_cq *cq)
+static int take_locked(struct kv_cq *cq)
 {
     struct kv_cq_page *page = cq->page;
 
@@ -49,6 +51,16 @@ static int take(struct kv_cq *cq)
     return 0;
 }
 
+static int take(struct kv_cq *cq, bool is_first)
+{
+    pthread_mutex_lock(&cq->lock);
+    int error = take_locked(cq);
+    if (error == ENOENT && is_first && !LOAD(cq->page->is_poller_told))
+        tell_poller(cq);
+    pthread_mutex_unlock(&cq->lock);
+    return error;
+}
+
 /* Wait for the payload of the completions just taken, if the sanitizer may have kept it back. */
 static int land_unless(int error, struct ibv_cq_ex *cq)
 {
@@ -59,8 +71,8 @@ static int land_unless(int error, struct ibv_cq_ex *cq)
     return error;
 }
 
-static int next_poll(struct ibv_cq_ex *cq) { return land_unless(take((struct kv_cq *)cq), cq); }
-static void end_poll(struct ibv_cq_ex *cq) { pthread_mutex_unlock(&((struct kv_cq *)cq)->lock); }
+static int next_poll(struct ibv_cq_ex *cq) { return land_unless(take(own(cq), false), cq); }
+static void end_poll(struct ibv_cq_ex *cq) { pthread_mutex_unlock(&own(cq)->poll_lock); }
 
 static int take_first(struct ibv_cq_ex *public, struct ibv_poll_cq_attr *options)
 {
@@ -68,14 +80,12 @@ static int take_first(struct ibv_cq_ex *public, struct ibv_poll_cq_attr *options
     struct kv_context *context = kv_context_of(public->context);
     int error = kv_context_error(context) ?: kv_admit(context, KV_POLL_CQ, KV_NO_QP, 0);
 
-    if (error || options->comp_mask)
+    if (error || (context->is_strict && options->comp_mask)) /* soft-RoCE reads no options */
         return error ?: REFUSE("start_poll", EINVAL, "comp_mask has unknown bits; pass 0");
     if (context->sanitizes)
         kv_release_holds(context);
-    pthread_mutex_lock(&cq->lock);
-    if ((error = take(cq)) == ENOENT && !LOAD(cq->page->is_poller_told))
-        tell_poller(cq);
-    if (error)
+    kv_enter(&cq->poll_lock, "ibv_start_poll", "ibv_end_poll");
+    if ((error = take(cq, true)))
         end_poll(public);
     return error == ENOENT ? kv_rest(cq) : error;
 }
@@ -85,7 +95,7 @@ static int start_poll(struct ibv_cq_ex *cq, struct ibv_poll_cq_attr *options)
     return land_unless(take_first(cq, options), cq);
 }
 
-static struct kv_cqe *current(struct ibv_cq_ex *cq) { return &((struct kv_cq *)cq)->current; }
+static struct kv_cqe *current(struct ibv_cq_ex *cq) { return &own(cq)->current; }
 static enum ibv_wc_opcode read_opcode(struct ibv_cq_ex *cq) { return current(cq)->opcode; }
 static uint32_t read_byte_len(struct ibv_cq_ex *cq) { return current(cq)->byte_len; }
 static uint32_t read_qp_num(struct ibv_cq_ex *cq) { return current(cq)->qp_num; }
@@ -117,7 +127,7 @@ int kv_poll_cq(struct ibv_cq *public, int wanted, struct ibv_wc *out)
                                        .qp_num = read_qp_num(cq),
                                        .src_qp = read_src_qp(cq),
                                        .wc_flags = read_wc_flags(cq)};
-    } while (count < wanted && take((struct kv_cq *)cq) == 0);
+    } while (count < wanted && take(own(cq), false) == 0);
     land_unless(0, cq);
     end_poll(cq);
     return count;

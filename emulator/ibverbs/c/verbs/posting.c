@@ -122,12 +122,26 @@ static void submit(struct kv_context *context, struct kv_work_queue *queue)
     STORE(context->page->tail, context->page->tail + 1);
 }
 
+/* Soft-RoCE completes such a send well (IBTA 1.7 C10-93.1.1). RoCE has no queue pair 0. */
+static void drop_long_datagram(struct kv_context *context, struct kv_wqe *work)
+{
+    int most = 128 << context->mtu;
+
+    if (work->length <= most)
+        return;
+    REFUSE("a datagram", EMSGSIZE, "its %lld bytes exceed the MTU, so it completes unsent; send at "
+           "most %d", (long long)work->length, most);
+    work->length = work->num_sge = work->ud_qpn = 0;
+}
+
 static void submit_send(struct kv_context *context, struct kv_qp *qp)
 {
     struct kv_work_queue *queue = &qp->sends;
     struct kv_wqe *work = &next_entry(context)->send;
     bool configures = work->opcode == KV_CONFIGURE_MKEY; /* its elements are no payload */
 
+    if (qp->public.qp_type == IBV_QPT_UD && !context->is_strict)
+        drop_long_datagram(context, work);
     work->origin = kv_known_origin(&context->channel, &context->traces);
     if (qp->signals_all || work->send_flags & IBV_SEND_SIGNALED)
         queue->signaled = queue->posted + 1;
@@ -265,6 +279,8 @@ static int put_send(struct kv_submission *entry, struct kv_qp *qp, const struct 
 
     if (!error && qp->public.qp_type == IBV_QPT_UD)
         error = kv_put_destination(work, wr->wr.ud.ah, wr->wr.ud.remote_qpn, wr->wr.ud.remote_qkey);
+    if (wr->opcode == IBV_WR_LOCAL_INV && !is_strict(qp))
+        return error; /* soft-RoCE ignores the payload that an earlier use of `wr` has left */
     if (!(wr->send_flags & IBV_SEND_INLINE))
         return error ?: kv_put_elements(work, qp, wr->sg_list, wr->num_sge);
     for (int i = 0; i < wr->num_sge && !error; i++)
@@ -276,8 +292,11 @@ static int post_send(struct ibv_qp *public, struct ibv_send_wr *wr, struct ibv_s
 {
     struct kv_context *context = kv_context_of(public->context);
     struct kv_qp *qp = (struct kv_qp *)public;
-    int error = lock_ring(context);
+    bool has_batches = qp->batch && context->channel.fd >= 0; /* a fork may copy the lock held */
 
+    if (has_batches)
+        ENTER_BATCH(qp);
+    int error = lock_ring(context);
     if (!error) {
         for (; wr; wr = wr->next) {
             error = make_room(context, &qp->sends, 1) ?: put_send(next_entry(context), qp, wr)
@@ -288,6 +307,8 @@ static int post_send(struct ibv_qp *public, struct ibv_send_wr *wr, struct ibv_s
         }
         unlock_ring(context, error);
     }
+    if (has_batches)
+        pthread_mutex_unlock(&qp->batch_lock);
     if (error && refused)
         *refused = wr;
     return error;
