@@ -29,6 +29,8 @@ from tests.support.repository import ROOT
 INSTALL = "run scripts/install-c-programs"
 LIMIT_S = 100.0
 _CONDA = ROOT / ".tools" / CONDA_PACKAGE
+_PERFTEST = ROOT / ".tools/perftest"
+"""Debian's newest. Without it, the rows use the installed one."""
 _POLL_S = 0.02
 _SILENCE_S = 0.5
 _NO_ACK = "(12) for wr_id"
@@ -40,6 +42,8 @@ def version_of(package: str) -> str | None:
     if package == CONDA_PACKAGE:
         records = _CONDA.glob(f"conda-meta/{package}-[0-9]*.json")
         return next((path.name.split("-")[-2] for path in records), None)
+    if package == "perftest" and (newest := _PERFTEST / "version").exists():
+        return newest.read_text().strip()
     if package in WHEELS:
         folders = [str(path) for path in PEERS_FOLDER.glob("lib/*/site-packages")]
         found = importlib.metadata.distributions(name=package, path=folders)
@@ -72,9 +76,10 @@ class _ProgramEnd:
         places = {"port": port, "wheel_python": PEERS_PYTHON, "conda": _CONDA}
         places["keys"] = undo.enter_context(key_folder())
         words = [word.format(**places) for word in command.split()]
+        path = f"{_PERFTEST / 'commands'}:{os.environ['PATH']}"
         self.process = subprocess.Popen(
             dying_with_us(["env", *words]),
-            env=devices.environment({"PATH": os.environ["PATH"], "PYTHONDONTWRITEBYTECODE": "1"}),
+            env=devices.environment({"PATH": path, "PYTHONDONTWRITEBYTECODE": "1"}),
             cwd=ROOT,
             stdin=subprocess.DEVNULL,
             stdout=self._log,

@@ -177,6 +177,7 @@ _LENIENT_ROWS = (
     replace(_with_loss(_perftest("ib_write_bw", rounds=200)), is_quick=False),
     _perftest("ib_read_bw"),
     _perftest("ib_send_bw"),
+    _perftest("ib_send_bw --use-srq", 64),
     _perftest("ib_write_lat", 64, 100),
     _perftest("ib_atomic_bw", 8),
     _MOONCAKE,

@@ -53,6 +53,8 @@ def test_control_a_wrong_run_fails(change: dict[str, Any]) -> None:
 
 def test_control_perftest_fails_between_two_partitions() -> None:
     row = _installed("ib_write_bw --sl=3 --pkey_index=1, InfiniBand")
-    run = next(both_directions(replace(row, client=f"--pkey_index=2 {row.client}")))
+    ends = {"server": f"--pkey_index=1 {row.server}", "client": f"--pkey_index=2 {row.client}"}
+    row = replace(row, command=row.command.removesuffix(" --pkey_index=1"), **ends)
+    run = next(both_directions(row))
     assert run.ending is ProgramEnding.FAILS
     assert "Failed status 12" in run.output  # IBV_WC_RETRY_EXC_ERR
