@@ -50,8 +50,8 @@ class FabricConfig:
     name: str = setting(SOFT_ROCE.name, "Prefix of the device names; an index from 0 is appended.")
     like: str = setting(
         LENIENT,
-        "The device to behave like. 'connectx' has a card's names and limits, and for C programs "
-        "its GID table and the rules of mlx5. 'bluefield-3' adds memory keys with AES-XTS and "
+        "The device to behave like. 'connectx' has a card's names, limits and "
+        "GID table, and the rules of mlx5. 'bluefield-3' adds memory keys with AES-XTS and "
         "signatures.",
         choices=tuple(PROFILES),
     )
@@ -93,7 +93,7 @@ class FabricConfig:
     listen: str = setting(
         "127.0.0.1:0",
         "Address and UDP port of the first device; further devices use the following ports. "
-        "Port 0 selects free ports, as a forked child always does.",
+        "Port 0 selects free ports, as a child always does.",
         check=parse_endpoint,
     )
     addressing: str = setting(
@@ -130,7 +130,7 @@ class FabricConfig:
     pcap: str = setting(
         "",
         "File that records every packet, for Wireshark (pcapng); empty for none. The device "
-        "name is added if there are several; a forked child adds device name and process ID.",
+        "name is added if there are several; a child adds device name and process ID.",
     )
     trace: str = setting(
         "",

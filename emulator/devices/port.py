@@ -103,7 +103,7 @@ class Port:
             self.gid_table = GidTable([row], infiniband.GID_ROWS)
         self.pkeys = device.pkeys
         with self.nic.engine() as engine:
-            engine.qps.pkeys = self.pkeys
+            engine.qps.pkeys, engine.qps.forgives = self.pkeys, not self.config.profile.is_strict
             device.watch.add(device.name, engine, self.faults)
             has_engines = self.config.profile.has_engines
             self.engines = NicEngines(engine, self.config.key_import) if has_engines else None

@@ -20,7 +20,6 @@ from emulator.findings.ledger import Findings
 from emulator.findings.queues import full_queue, stuck_send_queue
 from emulator.findings.races import poisoned_buffer
 from emulator.findings.reasons import Act, Reason
-from emulator.findings.waits import unacknowledged_events
 from emulator.ibverbs import layout, qp_words, removal
 from emulator.ibverbs.completion_queues import ProgramCqs
 from emulator.ibverbs.handles import busy, require, require_to_destroy
@@ -160,13 +159,6 @@ class ProgramContext:
     def on_explain_poison(self, *words: int) -> None:
         """Add the finding for a buffer that AddressSanitizer forbids."""
         self._findings.add(poisoned_buffer(*words), self._port.device.name)
-
-    def on_explain_unacknowledged(self, count: int) -> None:
-        """Add the note for a destruction that waits."""
-        note = unacknowledged_events(
-            count, ORIGIN.get(), "ibv_ack_cq_events or ibv_ack_async_event"
-        )
-        self._findings.add(note, self._port.device.name)
 
     def _end_watch(self, engine: RoceEngine) -> None:
         """Explain the waits of a program that has ended without ``exit`` or a close."""

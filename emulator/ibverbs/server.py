@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import array
+import errno
 import logging
 import os
 import secrets
@@ -21,6 +22,7 @@ from emulator.devices.verdict import DeviceUse
 from emulator.findings.ledger import Findings
 from emulator.findings.origins import Origin, ancestors_of, command_of, frames_of
 from emulator.findings.reasons import Reason
+from emulator.findings.waits import waiting_call
 from emulator.findings.watch import DeviceWatch
 from emulator.ibverbs import libraries
 from emulator.ibverbs.context import ProgramContext, can_reach
@@ -125,7 +127,10 @@ class _Visitor:
 
     def on_explain(self, code: int, *words: int) -> None:
         line = plain_text(text_of(words))
-        self._findings.add_refusal(line, ORIGIN.get(), is_probe=code in PROBED_ERRNOS)
+        if code == errno.EDEADLK:
+            self._findings.add(waiting_call(line, ORIGIN.get()))
+        else:
+            self._findings.add_refusal(line, ORIGIN.get(), is_probe=code in PROBED_ERRNOS)
 
     def on_name_origin(self, *words: int) -> None:
         pid, _ = peer_of(self._channel)

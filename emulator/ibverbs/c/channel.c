@@ -236,7 +236,7 @@ int kv_refuse(int64_t *told, const char *call, int error, const char *reason, ..
     kv_trace_here(&trace);
     if (__atomic_exchange_n(told, trace.origin, __ATOMIC_RELAXED) == trace.origin)
         return errno = abs(error);
-    int used = snprintf(text, room, "%s is refused: ", call);
+    int used = call ? snprintf(text, room, "%s is refused: ", call) : 0;
     va_start(values, reason);
     vsnprintf(text + used, room - used, reason, values);
     va_end(values);

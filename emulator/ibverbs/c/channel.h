@@ -49,8 +49,8 @@ __attribute__((always_inline)) static inline int64_t kv_known_origin(struct kv_c
     kv_request(channel, reply, name, (int64_t[]){0, __VA_ARGS__} + 1,                              \
                COUNT(((int64_t[]){0, __VA_ARGS__})) - 1)
 
-/* A wait for the acknowledgements of events explains itself after this time. */
-enum { KV_UNACKNOWLEDGED_S = 2 };
+/* A wait that may be endless explains itself after this time. */
+enum { KV_PATIENCE_S = 2 };
 
 /* Make a channel of a socket that the server has sent. */
 void kv_adopt(struct kv_channel *channel, int fd);
@@ -73,6 +73,8 @@ __attribute__((cold, format(printf, 4, 5))) int kv_refuse(int64_t *told, const c
     })
 /* Fail with EOPNOTSUPP as a card does, for a mistake that is no probe. */
 #define MISUSED(call, ...) REFUSE(call, -EOPNOTSUPP, __VA_ARGS__)
+/* Add a note with the cause and the remedy of this call's wait. */
+#define EXPLAIN_WAIT(...) REFUSE(NULL, EDEADLK, __VA_ARGS__)
 #define LACKS(call, feature) REFUSE(call, EOPNOTSUPP, "the emulated device has no " feature)
 
 static inline void *kv_null(int error)

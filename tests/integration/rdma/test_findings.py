@@ -83,8 +83,8 @@ def test_a_mistake_is_explained_once_for_each_place_and_counted_each_time(
     program, name, devices, caplog
 ):
     kind, message = MISTAKES[name]
-    config = FabricConfig(devices=devices)
-    with DeviceServer(config) as server:
+    like = "connectx" if name == "long_datagram" else "soft-roce"
+    with DeviceServer(FabricConfig(devices=devices, like=like)) as server:
         subprocess.run([program, name], env=server.environment(os.environ), check=True, timeout=120)
     (finding,) = findings_of(server)
     assert (finding["kind"], finding["count"]) == (kind, 2)

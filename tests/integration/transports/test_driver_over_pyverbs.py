@@ -143,7 +143,7 @@ def test_blocks_ask_for_relaxed_ordering_and_capsules_do_not(
 
 @pytest.mark.slow
 def test_the_agent_names_its_device(foreign_agent: ForeignAgent) -> None:
-    assert "kvlane0 port 1, GID 0: " in foreign_agent.device
+    assert "kvlane0 port 1, GID 1: 127." in foreign_agent.device
     assert "(RoCE v2)" in foreign_agent.device
 
 

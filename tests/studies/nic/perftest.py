@@ -3,7 +3,7 @@
 Both sides use two NICs on the udp link, and perftest's default size and depths. The reference
 spins on two processors and works on its own memory. It needs no copies between processes, so the
 ratios have no target. The programs for 64 KiB also run with and without the sanitizer,
-and ``ib_write_bw`` with and without ``--aes_xts``, which has a target.
+and ``ib_write_bw`` with and without ``--aes_xts``. Its two ratios have targets.
 """
 
 from __future__ import annotations
@@ -57,6 +57,7 @@ _ENGINE, _WORD_COPIES = "the transport engine", "word-copies"
 _SANITIZED, _PLAIN = "sanitized", "without the sanitizer"
 _ENCRYPTED, _UNENCRYPTED = "aes-xts", "without --aes_xts"
 _CIPHER_GOAL = Goal(0.7)
+_SANITIZER_GOALS = {"ib_write_bw": Goal(0.6)}
 _WORD_BYTES, _LINE_BYTES = 8, 64
 
 
@@ -86,7 +87,8 @@ def run(rounds: int, progress: Progress, messages: int = 20_000, seconds: float 
                 }
                 values = alternate(rounds, sides, progress, report)
                 name, reference = f"{NAME}-{program}-{_SANITIZED}", (_PLAIN, values[_PLAIN])
-                report.results.append(summarise(name, GBPS, values[_SANITIZED], *reference))
+                goal = _SANITIZER_GOALS.get(program)
+                report.results.append(summarise(name, GBPS, values[_SANITIZED], *reference, goal))
     _compare_cipher(report, rounds, progress, messages)
     return report
 

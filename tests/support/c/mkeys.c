@@ -458,7 +458,9 @@ void check_no_engines(void)
 
     CHECK(!mlx5dv_is_supported(a.context->device));
     CHECK(!mlx5dv_open_device(a.context->device, NULL) && errno == EOPNOTSUPP);
-    CHECK(mlx5dv_query_device(a.context, &(struct mlx5dv_context){0}) == EOPNOTSUPP);
+    struct mlx5dv_context caps = {.comp_mask = MLX5DV_CONTEXT_MASK_CRYPTO_OFFLOAD};
+    int error = mlx5dv_query_device(a.context, &caps);
+    CHECK(*a.context->device->name == 'm' ? !error && !caps.comp_mask : error == EOPNOTSUPP);
     CHECK(!mlx5dv_create_qp(a.context, &(struct ibv_qp_init_attr_ex){0}, NULL));
     CHECK(errno == EOPNOTSUPP);
     CHECK(!mlx5dv_create_mkey(&(struct mlx5dv_mkey_init_attr){a.pd, 1}) && errno == EOPNOTSUPP);

@@ -33,7 +33,7 @@ static void end_request(struct ibv_qp_ex *qp)
 
 static void start_batch(struct ibv_qp_ex *qp)
 {
-    pthread_mutex_lock(&own(qp)->batch_lock);
+    ENTER_BATCH(own(qp));
     own(qp)->batch_count = own(qp)->batch_error = own(qp)->mlx5.missing_setters = 0;
 }
 

@@ -1,6 +1,9 @@
 /* Completion queues, their channels and their events. */
 #include "objects.h"
 
+#include <fcntl.h>
+#include <poll.h>
+
 struct ibv_comp_channel *ibv_create_comp_channel(struct ibv_context *context)
 {
     struct kv_comp_channel *channel = malloc(sizeof *channel);
@@ -145,6 +148,10 @@ static ssize_t read_event(struct ibv_comp_channel *channel, int64_t *number)
     pthread_mutex_lock(&context->ring_lock);
     STORE(*sleeper, kv_known_origin(&context->channel, &context->traces));
     pthread_mutex_unlock(&context->ring_lock);
+    if (!LOAD(channel->refcnt) && !(fcntl(channel->fd, F_GETFL) & O_NONBLOCK) &&
+        !poll(&(struct pollfd){channel->fd, POLLIN, 0}, 1, KV_PATIENCE_S * 1000) &&
+        !LOAD(channel->refcnt))
+        EXPLAIN_WAIT("a call waits on a channel that no queue has; pass it to ibv_create_cq");
     ssize_t received = read(channel->fd, number, sizeof *number);
     STORE(*sleeper, 0);
     return received;

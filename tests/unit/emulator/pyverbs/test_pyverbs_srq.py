@@ -116,7 +116,7 @@ def test_attributes_can_be_queried_and_changed(pd: PD) -> None:
     refused(lambda: srq.modify(SrqAttr(srq_limit=32), LIMIT), errno.EINVAL)
     refused(lambda: srq.modify(SrqAttr(max_wr=1), MAX_WR), errno.EINVAL)
     refused(lambda: srq.modify(SrqAttr(max_wr=1 << 30), MAX_WR), errno.EINVAL)
-    assert srq.query().max_wr == 20
+    assert srq.query().max_wr == 31
 
 
 def test_the_limit_of_a_new_queue_is_off(pd: PD) -> None:

@@ -52,10 +52,10 @@ static struct dv_crypto_caps crypto_caps(bool wraps_keys)
 
 int mlx5dv_query_device(struct ibv_context *context, struct dv_context *attr)
 {
-    int error = KV_REQUIRE_ENGINES(context, "mlx5dv_query_device");
-
-    if (error)
-        return error;
+    if (!kv_context_of(context)->is_strict) /* perftest asks each ConnectX, and needs an answer */
+        return KV_NO_ENGINES("mlx5dv_query_device");
+    if (!kv_context_of(context)->has_engines)
+        attr->comp_mask = 0;
     attr->version = attr->flags = 0;
     attr->comp_mask &= DV_CONTEXT_MASK_SIGNATURE_OFFLOAD | DV_CONTEXT_MASK_CRYPTO_OFFLOAD;
     if (attr->comp_mask & DV_CONTEXT_MASK_SIGNATURE_OFFLOAD)

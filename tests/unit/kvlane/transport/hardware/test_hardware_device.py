@@ -146,7 +146,7 @@ def test_an_endpoint_is_where_hardware_receives(pair: Pair) -> None:
     ("change", "told"),
     [
         ({"udp_port": 40000}, r"UDP port 40000.*4791 only; .*listen: .*:4791"),
-        ({"gid": bytes(10) + b"\xff\xff" + bytes([192, 0, 2, 1])}, "192.0.2.1 .*same family"),
+        ({"gid": bytes.fromhex("20010db8") + bytes(11) + b"\1"}, "2001:db8::1 .*same family"),
         ({"gid": b"short"}, "5 bytes; a GID has 16"),
         ({"mtu_bytes": 1500}, "path MTU cannot be used: no path MTU of 1500 bytes"),
     ],

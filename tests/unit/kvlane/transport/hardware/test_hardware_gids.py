@@ -77,7 +77,7 @@ def test_the_table_of_the_drop_in_is_read_as_one_of_hardware() -> None:
         device = open_device({})
         assert "GID 0: 127.0.0.1 (RoCE v2)" in device.name
         device.close()
-        with pytest.raises(ConfigError, match="rows 0 to 15, not 200"):
+        with pytest.raises(ConfigError, match="rows 0 to 1, not 200"):
             open_device({"gid_index": 200})
         with pytest.raises(ConfigError, match="row 5 of kvlane0 port 1 is not a RoCE v2 address"):
             open_device({"gid_index": 5})

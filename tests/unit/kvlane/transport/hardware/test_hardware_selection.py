@@ -38,7 +38,7 @@ def empty_sysfs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_only_device_is_taken() -> None:
     with installed(FabricConfig(name="mlx5_")):
         device = open_device({})
-        assert device.name.startswith("mlx5_0 port 1, GID 0: ")
+        assert device.name.startswith("mlx5_0 port 1, GID 1: 127.")
         device.close()
 
 
