@@ -10,6 +10,8 @@ The NIC's own reads and writes see all earlier bytes, because they land those fi
 
 from __future__ import annotations
 
+import numpy as np
+
 from emulator.roce._memory_kernels import local_address
 from emulator.roce.state import ADDRESS_MASK, Mr, Qp, Rqe, Step, Wqe, cq_at, nic_at, qp_at
 from emulator.sanitizer._delay_kernels import place_of, spend_delay
@@ -35,7 +37,7 @@ ANY_QP = -1
 _EARLY_BYTES = 64
 """The end of a WRITE, which overtakes its body where the order is relaxed: one cache line."""
 _PIECE_BYTES = 64 << 10
-_SPOILING_BITS, _OTHER_SPOILING_BITS = 0xA5, 0x5A
+_NO_BITS, _SPOILING_BITS, _OTHER_SPOILING_BITS = map(np.uint8, (0, 0xA5, 0x5A))
 _LOCAL_WRITE = int(AccessFlags.LOCAL_WRITE)
 _ENTRY_BYTES = LATE_WRITE.itemsize
 
@@ -76,33 +78,43 @@ def report_change(sanitizer: Sanitizer, mistake: int, step: int, qpn: int, detai
         call(sanitizer.on_mistake, mistake, step, qpn, detail)
 
 
+@shared_kernel
+def _spoil(sanitizer: Sanitizer, late: LateWrite) -> None:
+    """Give a target the spoilt bytes for the payload that has been staged since the last time."""
+    room, is_ahead = sanitizer.spoilt + (late.staged_at - sanitizer.stage), late.is_ahead != 0
+    for offset in range(late.spoilt_bytes, late.length, _PIECE_BYTES):
+        nbytes = min(_PIECE_BYTES, late.length - offset)
+        old = bytes_at(readable(sanitizer, late.target + offset, nbytes, 0), nbytes)
+        new, spoilt = bytes_at(late.staged_at + offset, nbytes), bytes_at(room + offset, nbytes)
+        for at in range(nbytes):
+            difference = np.uint8(old[at] ^ new[at])
+            bits = _OTHER_SPOILING_BITS if difference == _SPOILING_BITS else _SPOILING_BITS
+            spoilt[at] = new[at] ^ (bits if is_ahead or difference != 0 else _NO_BITS)
+        for at in range(min(sanitizer.unspoilt_bytes - offset, nbytes)):
+            spoilt[at] = old[at]
+        _put(sanitizer, late.target + offset, room + offset, nbytes)
+    late.spoilt_bytes = late.length
+
+
 @kernel
-def _spoil(sanitizer: Sanitizer, target: int, nbytes: int, unspoilt_bytes: int) -> None:
-    """Give a target the spoilt bytes for the payload at the end of the stage."""
-    is_ahead = late_write_at(sanitizer.coming, 0).is_ahead
-    offset = sanitizer.stage_used
-    old = bytes_at(readable(sanitizer, target, nbytes, 0), nbytes)
-    new = bytes_at(sanitizer.stage + offset, nbytes)
-    spoilt = bytes_at(sanitizer.spoilt + offset, nbytes)
-    for at in range(nbytes):
-        difference = old[at] ^ new[at]
-        bits = _OTHER_SPOILING_BITS if difference == _SPOILING_BITS else _SPOILING_BITS
-        spoilt[at] = new[at] ^ (bits if difference | is_ahead else 0)
-    for at in range(min(unspoilt_bytes, nbytes)):
-        spoilt[at] = old[at]
-    _put(sanitizer, target, sanitizer.spoilt + offset, nbytes)
+def spoil_staged(sanitizer: Sanitizer) -> None:
+    """Spoil the targets of all new payload. A burst shares the system calls of its packets."""
+    for index in range(sanitizer.late_count):
+        late = late_write_at(sanitizer.lates, index)
+        if late.step != Step.WRITE.value and late.spoilt_bytes < late.length:
+            _spoil(sanitizer, late)
 
 
 @shared_kernel
 def _check_target(sanitizer: Sanitizer, late: LateWrite) -> None:
     """Report a target that has lost its spoilt bytes."""
-    spoilt, differences = sanitizer.spoilt + (late.staged_at - sanitizer.stage), 0
-    for offset in range(0, late.length if late.step != Step.WRITE.value else 0, _PIECE_BYTES):
-        nbytes = min(_PIECE_BYTES, late.length - offset)
+    spoilt, differences = sanitizer.spoilt + (late.staged_at - sanitizer.stage), _NO_BITS
+    for offset in range(0, late.spoilt_bytes, _PIECE_BYTES):
+        nbytes = min(_PIECE_BYTES, late.spoilt_bytes - offset)
         found = bytes_at(readable(sanitizer, late.target + offset, nbytes, 0), nbytes)
         left = bytes_at(spoilt + offset, nbytes)
         for at in range(nbytes):
-            differences += int(found[at] != left[at])
+            differences = np.uint8(differences | found[at] ^ left[at])
     if differences != 0:
         report_change(sanitizer, Mistake.CHANGED_TARGET.value, late.step, late.qpn, late.origin)
 
@@ -267,11 +279,8 @@ def _entry_for(sanitizer: Sanitizer, target: int) -> LateWrite:
 @kernel
 def _stage(sanitizer: Sanitizer, target: int, source: Address[bytes], nbytes: int) -> None:
     late = _entry_for(sanitizer, target)
-    unspoilt_bytes = sanitizer.unspoilt_bytes if late.length == 0 else 0
     late.length += nbytes
     copy(sanitizer.stage + sanitizer.stage_used, source, nbytes)
-    if late.step != Step.WRITE.value:
-        _spoil(sanitizer, target, nbytes, unspoilt_bytes)
     sanitizer.stage_used += nbytes
 
 
@@ -302,6 +311,7 @@ def spoil_ahead(sanitizer: Sanitizer, step: int, qp: Qp, request: Wqe | Rqe, lef
         for start in range(target, target + nbytes, _PIECE_BYTES):
             piece_bytes = min(_PIECE_BYTES, target + nbytes - start)
             _stage(sanitizer, start, readable(sanitizer, start, piece_bytes, 0), piece_bytes)
+    spoil_staged(sanitizer)
     if sanitizer.memory != NULL:
         call(sanitizer.finish_writes, sanitizer.memory, 0, 0, 0)
 

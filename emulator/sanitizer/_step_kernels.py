@@ -90,6 +90,7 @@ def _follow(address: Address[Sanitizer], step: int, qpn: int, detail: int) -> in
     if step == Step.TURN.value:
         holds.time_holds(sanitizer)
         late.land_due(sanitizer)
+        late.spoil_staged(sanitizer)
     elif step == Step.POST.value:
         sends.check_post(sanitizer, qp)
     elif step == Step.GATHER.value:

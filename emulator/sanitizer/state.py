@@ -139,6 +139,7 @@ class LateWrite:
     target: int
     length: int  # 0 once it has landed
     staged_at: Address[bytes]
+    spoilt_bytes: int
     step: int  # RECEIVE, FETCH or WRITE
     qpn: int
     origin: int
