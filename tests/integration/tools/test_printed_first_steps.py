@@ -51,6 +51,9 @@ class Reader:
     def run(self, words: list[str]) -> None:
         if words[:2] == ["pip", "install"]:
             return
+        if words[:2] == ["mkdir", "-p"]:
+            (self.folder / words[2]).mkdir()
+            return
         if words == ["kill", "$!"]:
             self.agents[-1].terminate()
             log, _ = self.agents[-1].communicate(timeout=LIMIT_S)

@@ -19,7 +19,7 @@ def have_lost_blocks_computed(transfer: Any) -> None:
     if transfer.kv_load_failure_policy != "recompute":
         transfer.kv_load_failure_policy = "recompute"
         _logger.warning(
-            'kvlane: blocks that are lost are computed: kv_load_failure_policy is "recompute"'
+            'kvlane: kv_load_failure_policy is now "recompute", so a failed load fails no request'
         )
 
 
