@@ -175,10 +175,9 @@ def open_ports() -> list[Port]:
 
 
 def finish_sends() -> None:
-    """Wait for the sends that the sanitizer holds, whose races count without a poll too."""
+    """Wait for the posted sends, whose mistakes count without a poll too."""
     for port in () if any(port.nic.is_held_here() for port in _ports) else open_ports():
-        if port.sanitizer is not None:
-            port.finish_sends(port.program.held_queue_pairs())
+        port.finish_sends()
 
 
 def missed_faults(devices: Sequence[RdmaDevice], ports: Sequence[Port]) -> list[str]:

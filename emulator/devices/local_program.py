@@ -55,7 +55,7 @@ class LocalProgram:
         self._nic, self._engine, self._watch, self._sanitizer = nic, engine, watch, sanitizer
         self._pollers: dict[int, int] = {}
         self._sleepers: dict[int, int] = {}
-        self._armed: set[int] = set()
+        self._with_channel: set[int] = set()
         """These three go by the number of a completion queue."""
         self._stalls = StallClock()
         self._next_look_s = time.monotonic() + LOOK_EVERY_S
@@ -79,15 +79,11 @@ class LocalProgram:
         self.requests += 1
         return self.origin()
 
-    def before_poll(self) -> None:
-        """Let the held sends leave."""
-        if self._sanitizer is not None:
+    def before_poll(self, cq: int) -> None:
+        """Let the held sends leave, unless the poll will return an older completion."""
+        if self._sanitizer is not None and not self._engine.cqs.fill(cq):
             with self._nic.engine():
                 self._sanitizer.obey(Order.RELEASE, THIS_PROCESS, self.origin())
-
-    def held_queue_pairs(self) -> list[int]:
-        """Return the queue pairs whose sends wait for a poll."""
-        return [int(index) for index in np.flatnonzero(self._engine.qps.used.held_until)]
 
     def after_poll(self, cq: int, count: int) -> None:
         """Put the payload of ``count`` polled completions in place."""
@@ -100,19 +96,19 @@ class LocalProgram:
             with self._nic.lock:
                 self._sanitizer.obey(Order.LAND, THIS_PROCESS)
 
-    def note_armed(self, cq: int) -> None:
-        """Note that the program expects the events of a queue."""
-        self._armed.add(self._engine.cqs.number(cq))
+    def note_channel(self, cq: int) -> None:
+        """Note that a queue has a completion channel."""
+        self._with_channel.add(self._engine.cqs.number(cq))
 
     def note_sleep(self, cq: int, *, begins: bool) -> None:
         """Note the start or the end of a wait for an event."""
         self._sleepers[self._engine.cqs.number(cq)] = self.origin() if begins else 0
         if begins:
-            self.before_poll()
+            self.before_poll(cq)
 
     def forget_cq(self, cq: int) -> None:
         """Forget a queue that is about to be destroyed."""
-        self._armed.discard(number := self._engine.cqs.number(cq))
+        self._with_channel.discard(number := self._engine.cqs.number(cq))
         self._pollers.pop(number, None)
         self._sleepers.pop(number, None)
 
@@ -145,7 +141,7 @@ class LocalProgram:
             number = cqs.number(cq)
             waiters = self._pollers.get(number, 0), self._sleepers.get(number, 0)
             arming = int(cqs.table[cq].armed)
-            uses.append(QueueUse(cq, cqs.fill(cq), *waiters, arming, number in self._armed))
+            uses.append(QueueUse(cq, cqs.fill(cq), *waiters, arming, number in self._with_channel))
         return own, uses
 
     def look_in_time(self) -> None:

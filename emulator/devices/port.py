@@ -258,13 +258,15 @@ class Port:
         for warning in granting.fit(new, mask, self.mtu, profile, has_partitions=bool(self.lid)):
             self.warn_once(warning)
 
-    def finish_sends(self, indices: Collection[int]) -> None:
-        """Wait until the sends that these queue pairs have now are complete, or have stalled.
+    def finish_sends(self, indices: Collection[int] | None = None) -> None:
+        """Wait until the present sends of these queue pairs, or of all, are complete or stalled.
 
         A card completes a megabyte within the time of a control call, and this NIC does not.
         """
-        chosen = list(indices)
         with self.engine() as engine:
+            if indices is None:
+                indices = np.flatnonzero(engine.qps.used.in_use).tolist()
+            chosen = list(indices)
             qps = engine.qps.table[chosen]
         ends = qps.sq_tail
         moved_s = time.monotonic()

@@ -33,8 +33,8 @@ class QueueUse(NamedTuple):
     sleeper: int
     """The origin of a call that waits for an event of its channel now, or 0."""
     arming: int
-    expects_events: bool
-    """Whether it has a channel, and has been armed at some time."""
+    has_channel: bool
+    """With one, the program may wait for its descriptor, which no verb shows."""
 
 
 class Waits:
@@ -82,7 +82,7 @@ class Waits:
 
     def _causes(self, use: QueueUse, uses: Sequence[QueueUse]) -> Iterator[tuple[Any, ...]]:
         if use.unpolled:
-            if use.sleeper or use.expects_events:
+            if use.sleeper or use.has_channel:
                 state, remedy = _NOT_WOKEN[use.arming]
                 yield f"{use.unpolled} completions are unpolled, and their queue {state}", remedy
             return

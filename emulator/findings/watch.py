@@ -75,7 +75,7 @@ class DeviceWatch:
             hints.append(
                 "the sanitizer has kept the payload of receives, READs and atomics back until "
                 "their completions were polled; if data was wrong, look for an earlier read, "
-                "whose line -fsanitize=address names"
+                "whose line -fsanitize=address names, or for a READ's source that changed early"
             )
         if any(each.has_relaxed_writes for each in self._sanitizers.values()):
             hints.append(

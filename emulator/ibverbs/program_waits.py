@@ -48,9 +48,8 @@ class ProgramWaits:
             sleeper = int(self._sleepers[shared.channel_fd % layout.SLEEPERS])
             arming = ARM_SOLICITED if page["solicited_arms"] != shared.solicited_arms else arming
             arming = ARM_NEXT if page["arms"] != shared.arms else arming
-        expects_events = bool(has_channel and page["arms"] + page["solicited_arms"])
         unpolled = int(shared.published - page["head"])
-        return QueueUse(cq, unpolled, int(page["poller"]), sleeper, arming, expects_events)
+        return QueueUse(cq, unpolled, int(page["poller"]), sleeper, arming, bool(has_channel))
 
     def look(self, engine: RoceEngine, now_s: float) -> None:
         """Explain the waits once the context has stalled."""

@@ -139,6 +139,8 @@ class _Visitor:
 
     def on_take_findings(self) -> Reply:
         """Return the text of the new findings of the caller and its descendants, for pytest."""
+        for port in self._ports:
+            port.finish_sends()
         texts = self._findings.take_unseen(peer_of(self._channel)[0])
         text = os.fsencode("\n".join(texts))[:_FINDINGS_BYTES]
         return Reply(array.array("q", text + bytes(-len(text) % 8)))

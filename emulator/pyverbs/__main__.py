@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-import multiprocessing
+import atexit
+import gc
 import os
 import runpy
 import signal
@@ -166,21 +167,23 @@ def _execute_and_judge(run: _Run) -> None:
         _execute(run)
     except SystemExit as end:
         if end.code:
+            _end_program()
             exit_code(end.code if isinstance(end.code, int) else 1)
             raise
     except BaseException as error:
         exit_code(-signal.SIGINT if isinstance(error, KeyboardInterrupt) else 1)
         raise
-    _await_workers()
+    _end_program()
     sys.exit(exit_code(0))
 
 
-def _await_workers() -> None:
-    """Wait for the threads and processes for which the interpreter would, at its exit."""
+def _end_program() -> None:
+    """Take the interpreter's last steps while the devices work: threads, handlers, finalisers."""
     threading._shutdown()  # type: ignore[attr-defined]
-    for child in multiprocessing.active_children():
-        if not child.daemon:
-            child.join()
+    atexit.unregister(fabric.restore)
+    atexit._run_exitfuncs()
+    fabric.finish_sends()
+    gc.collect()
 
 
 def _split(words: list[str]) -> list[str]:

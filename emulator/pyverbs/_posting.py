@@ -159,7 +159,7 @@ def post_prefix(post: Callable[[RecordArray], None], records: Sequence[Any]) -> 
 
     ``post`` takes all of an array or none of it.
     """
-    if not records or _post_code(post, records) == 0:
+    if len(records) > 1 and _post_code(post, records) == 0:
         return len(records), 0
     for posted, record in enumerate(records):
         code = _post_code(post, [record])

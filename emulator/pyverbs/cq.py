@@ -112,6 +112,7 @@ class _CompletionQueue(DeviceQueue):
             self.port.channels[self._index] = channel._require_open()
             channel.add_ref(self)
             self.channel = channel
+            self.port.program.note_channel(self._index)
         self.port.cq_events[self._index] = context.async_events
         self.context = context
         context.add_ref(self)
@@ -166,7 +167,7 @@ class CQ(_CompletionQueue):
         out = new_records(WC_RECORD, num_entries)
         with verbs_errors(_POLL_FAILED):
             self.port.faults.admit(Verb.POLL_CQ)
-            self.port.program.before_poll()
+            self.port.program.before_poll(index)
             # Drive the NIC if the queue is empty: this thread may be starving the NIC's thread.
             count = nic.poll_cq(index, out)
             if count == 0 and nic.progress():
@@ -179,8 +180,6 @@ class CQ(_CompletionQueue):
         index = self.index
         with self.port.nic.engine() as engine:
             engine.cqs.arm(index, ARM_SOLICITED if solicited_only else ARM_NEXT)
-        if self.channel is not None:
-            self.port.program.note_armed(index)
 
     def ack_events(self, num_events: int) -> None:
         """Acknowledge events fetched from the channel."""
@@ -287,7 +286,7 @@ class CQEX(_CompletionQueue):
 
     def poll_next(self) -> int:
         """Advance to the next completion; return 0, or ENOENT if the queue is empty."""
-        self.port.program.before_poll()
+        self.port.program.before_poll(self.index)
         count = self._poll_one() or (self.port.nic.progress() and self._poll_one())
         self._end_poll(self._record[:count])
         if not count:

@@ -160,7 +160,8 @@ def installed(
     try:
         with import_hook(), _offered_to_children(config):
             yield fabric.devices()
-        fabric.finish_sends()
+        if fails_tests:
+            fabric.finish_sends()
     finally:
         fabric.restore(before)
 
@@ -178,6 +179,8 @@ def findings() -> list[dict[str, Any]]:
 
 def take_unseen_findings() -> list[str]:
     """Return the texts of the new findings that fail a test."""
+    if any(port.device.watch.findings in _judged for port in fabric.open_ports()):
+        fabric.finish_sends()
     return [text for ledger in _judged for text in ledger.take_unseen()]
 
 

@@ -123,7 +123,8 @@ class MR(PyverbsCM):
         port.shared[_SHARED_KIND, self._handle] = _Shared(self._key, length)
 
     def __del__(self) -> None:
-        if self._port is not None:  # the end of a function drops its objects in any order
+        if self._port is not None and self._port.sanitizer is not None:
+            # The end of a function drops its objects in any order, and a send may still be held.
             fabric.finish_sends()
         super().__del__()
 

@@ -10,6 +10,7 @@ from emulator.roce.state import Qp, Step, Wqe, cq_at, nic_at, rqe_at, wqe_at
 from emulator.sanitizer._delay_kernels import place_of, spend_delay
 from emulator.sanitizer._late_kernels import qp_of, spoil_ahead
 from emulator.sanitizer.state import (
+    FIRST_HOLD_NS,
     FIRST_POSTS,
     HOLD_NS,
     MAX_HOLDS,
@@ -155,9 +156,11 @@ def time_holds(sanitizer: Sanitizer) -> None:
     for index in range(sanitizer.hold_count - 1, -1, -1):
         hold = hold_at(sanitizer.holds, index)
         qp = qp_of(sanitizer, hold.qpn)
-        hold.ends = hold.ends or now + HOLD_NS
+        place = place_of(sanitizer, hold.origin)
+        is_new_line = place.posts <= FIRST_POSTS and place.vain_holds == 0
+        hold.ends = hold.ends or now + (FIRST_HOLD_NS if is_new_line else HOLD_NS)
         if now >= hold.ends or qp.held_until == 0 or qp.in_use == 0:
-            if place_of(sanitizer, hold.origin).vain_holds == _FREE_HOLDS:
+            if place.vain_holds == _FREE_HOLDS:
                 sanitizer.holds_from = spend_delay(sanitizer.holds_from, now, HOLD_NS)
             _end_hold(sanitizer, index, 1)
         elif now >= qp.held_until and _ends_early(sanitizer, hold):

@@ -1,12 +1,12 @@
 /* The Python frames of a thread that calls a verb with the GIL, as pyverbs does.
  *
- * The symbols are weak, and belong to the stable ABI of Python 3.10, apart from two older ones. */
+ * The symbols are weak, and Python has them all from 3.10 on. */
 #include "origins.h"
 
 #include <stdio.h>
 
 #define PYTHON __attribute__((weak, visibility("default")))
-PYTHON int Py_IsInitialized(void), PyGILState_Check(void), PyGC_Disable(void), PyGC_Enable(void);
+PYTHON int PyGILState_Check(void), PyGC_Disable(void), PyGC_Enable(void);
 PYTHON void *PyThreadState_GetDict(void), *PyThreadState_Get(void);
 PYTHON void *PyThreadState_GetFrame(void *thread), *PyFrame_GetBack(void *frame);
 PYTHON void *PyFrame_GetCode(void *frame), *PyObject_GetAttrString(void *object, const char *name);
@@ -53,7 +53,7 @@ size_t kv_python_frames(char *text, size_t room)
 {
     void *kind, *error, *traceback;
 
-    if (!PyGC_Disable || !Py_IsInitialized() || !PyGILState_Check() || !PyThreadState_GetDict())
+    if (!PyGC_Disable || !PyGILState_Check() || !PyThreadState_GetDict())
         return 0;
     bool collects = PyGC_Disable(); /* a finaliser would call a verb under this one's locks */
     PyErr_Fetch(&kind, &error, &traceback);

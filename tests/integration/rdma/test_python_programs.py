@@ -55,6 +55,13 @@ def test_a_finding_names_the_python_lines_of_each_caller(kind, tmp_path):
 
 
 @SLOW
+@pytest.mark.parametrize("kind", ["drop-in", "real"])
+def test_a_finding_of_an_exit_handler_names_its_line(kind, tmp_path):
+    ((_, frames),) = found(kind, "import atexit; atexit.register(write, races=True)", tmp_path)
+    assert frames[0] == POST
+
+
+@SLOW
 @pytest.mark.parametrize("races", [False, True])
 @pytest.mark.parametrize("ending", ["keeps=False)", "keeps=True)", "keeps=True); os._exit(0)"])
 def test_a_race_counts_if_the_program_ends_before_its_poll(races, ending, tmp_path):
@@ -104,6 +111,12 @@ from loopback_program import write
 def test_write(races):
     write(races=races)
 
+def test_unpolled():
+    write(races=True, polls=False, keeps=True)
+
+def test_innocent():
+    write(races=False)
+
 def test_failure():
     write(races=True)
     assert False
@@ -117,7 +130,7 @@ def test_a_finding_fails_the_test_that_caused_it(kind, workers, tmp_path):
     (tmp_path / "test_it.py").write_text(TESTS)
     done = run(kind, "-m", "pytest", "-n", workers, cwd=tmp_path)
     failed = {line.split()[1] for line in done.stdout.splitlines() if line.startswith("FAILED")}
-    names = "write[True0]", "write[True1]", "failure"
+    names = "write[True0]", "write[True1]", "unpolled", "failure"
     assert failed == {f"test_it.py::test_{name}" for name in names}, done.stdout + done.stderr
     assert done.stdout.count(POST) >= len(names)
 

@@ -95,6 +95,17 @@ void changed_after_the_first_completion(void)
     done(&a, wrong);
 }
 
+void changed_after_an_older_completion(void)
+{
+    arm(&a);
+    CHECK(!post(&a, WR(RDMA_WRITE, AT(b, 0)), part(&a, 0, KIB)));
+    await_event(&a);
+    CHECK(!post(&a, WR(RDMA_WRITE, AT(b, KIB)), part(&a, KIB, KIB))); /* named */
+    done(&a, wrong ? 1 : 2);
+    fill(&a, 0, 2 * KIB, 1);
+    done(&a, wrong); /* named */
+}
+
 void changed_in_batch(void)
 {
     struct ibv_qp_ex *qp = ibv_qp_to_qp_ex(a.qp);

@@ -51,6 +51,7 @@ struct kv_context {
     bool has_other_addresses; /* a region's requests do not name its bytes by their addresses */
     pid_t pid;
     pthread_t holder; /* the last thread whose sends the server may hold */
+    bool is_new_line; /* the last send is among the first of its source line */
     bool may_release; /* a send was posted or polled since its last order */
     uint32_t piece[8192]; /* of a payload, for its checksum */
     pthread_mutex_t loans_lock;

@@ -82,7 +82,10 @@ static int take_first(struct ibv_cq_ex *public, struct ibv_poll_cq_attr *options
 
     if (error || (context->is_strict && options->comp_mask)) /* soft-RoCE reads no options */
         return error ?: REFUSE("start_poll", EINVAL, "comp_mask has unknown bits; pass 0");
-    if (context->sanitizes)
+    /* A program may take an older completion for that of a held send. Always waiting for an empty
+     * queue would stall a pipeline. */
+    if (context->sanitizes &&
+        !(LOAD(context->is_new_line) && LOAD(cq->page->head) < LOAD(cq->page->tail)))
         kv_release_holds(context);
     kv_enter(&cq->poll_lock, "ibv_start_poll", "ibv_end_poll");
     if ((error = take(cq, true)))

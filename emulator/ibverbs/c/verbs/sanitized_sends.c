@@ -65,7 +65,8 @@ void kv_sanitize_send(struct kv_context *context, struct kv_qp *qp, struct kv_wq
     static uint8_t posts[KV_PLACES];
     uint8_t *count = &posts[work->origin % KV_PLACES];
 
-    if (work->num_sge && LOAD(*count) < KV_FIRST_POSTS) {
+    STORE(context->is_new_line, work->num_sge && LOAD(*count) < KV_FIRST_POSTS);
+    if (context->is_new_line) {
         STORE(*count, LOAD(*count) + 1);
         context->awaits_server = true;
     }

@@ -58,6 +58,17 @@ def test_a_changed_buffer_is_reported_with_the_line_of_its_post(ends):
     assert acts()["posted"].endswith(f"{__file__}:{line}")
 
 
+def test_a_change_after_an_older_completion_is_reported(ends):
+    client, server = ends
+    client.qp.post_send(request(e.IBV_WR_RDMA_WRITE, client, server.mr))
+    fabric.finish_sends()
+    client.qp.post_send(request(e.IBV_WR_RDMA_WRITE, client, server.mr))
+    for _ in range(2):
+        poll(client.cq)
+        client.mr.write(b"x", 1)
+    assert kinds() == ["changed_buffer"]
+
+
 @pytest.mark.parametrize("fence", [0, e.IBV_SEND_FENCE])
 def test_a_send_of_a_reads_target_needs_a_fence(ends, fence):
     client, server = ends
@@ -197,6 +208,9 @@ def ending(steps, code, count, printed="", *options, marks=pytest.mark.slow):
         ending("err(); os._exit(0)", 7, 1),
         ending("err(); os._exit(-1)", 255, 1),
         ending("err(); atexit.register(os._exit, 0)", 7, 1),
+        ending("atexit.register(err)", 7, 1),
+        ending("atexit.register(err); sys.exit(3)", 3, 1),
+        ending("x = type('X', (), {'__del__': lambda _: err()})(); x.x = x; del x", 7, 1),
         ending("threading.Timer(0.01, err).start()", 7, 1),
         ending("fork(lambda: (connected('kvlane0'), os._exit(3))); os._exit(0)", 0, 0, "3"),
         ending("fork(err)", 0, 0, "0", "--ignore", "local_range:err"),

@@ -67,7 +67,8 @@ def test_a_send_keeps_its_slot_until_a_poll(card, flags):
         client.qp.post_send(write(client, server, send_flags=flags if number == 9 else 0))
     card.open().finish_sends([client.qp.index])
     refused(lambda: client.qp.post_send(write(client, server)), errno.ENOMEM)
-    assert kinds() == ([] if flags else ["send_queue_full"])
+    counts = {each["kind"]: each["count"] for each in emulator.pyverbs.findings()}
+    assert counts == ({} if flags else {"send_queue_full": 1})
     if flags:
         poll(client.cq)
         for _ in range(10):
