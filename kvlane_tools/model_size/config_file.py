@@ -13,8 +13,8 @@ from kvlane.base.text.saved_files import STANDARD_INPUT, UnreadableFileError, re
 from kvlane.errors import ConfigError
 from kvlane_tools.model_size import hub
 
-MAX_CONFIG_BYTES = 8 << 20
-"""Quantised models list their tensors in the file, which then has up to a few MiB."""
+MAX_CONFIG_BYTES = 32 << 20
+"""Quantised models list their tensors in the file, which then has several MiB."""
 _CONFIG = "config.json"
 _QUANTISATION = "hf_quant_config.json"
 """Older checkpoints of ModelOpt have this file in place of the field ``quantization_config``."""

@@ -16,9 +16,10 @@ class ConfigFields:
     """The fields of a text model, with their type's defaults."""
 
     def __init__(self, config: Mapping[str, Any]) -> None:
-        nested = config.get("text_config")
+        section = "text_config" if config.get("text_config") else "llm_config"
+        nested = config.get(section)
         self.given: Mapping[str, Any] = nested if isinstance(nested, dict) else config
-        self._prefix = "text_config." if self.given is nested else ""
+        self._prefix = f"{section}." if self.given is nested else ""
         self.family = str(self.given.get("model_type", config.get("model_type")))
         self._defaults = families.DEFAULTS.get(self.family, families.UNKNOWN_DEFAULTS)
         if self.given is nested:

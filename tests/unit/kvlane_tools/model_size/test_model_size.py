@@ -43,6 +43,7 @@ UNKNOWN = LLAMA_8B | {"model_type": "novel"}
         ({"text_config": {"model_type": "gemma3_text", "num_hidden_layers": 34}},
          (5, 29, 0), 136 * KIB),
         (models.GEMMA3N, (4, 16, 0), 40 * KIB),
+        ({"model_type": "internvl_chat", "llm_config": LLAMA_8B}, (32, 0, 0), 128 * KIB),
         (models.GPT_OSS, (18, 18, 0), 72 * KIB),
         (models.QWEN3_NEXT, (12, 0, 36), 24 * KIB),
         (models.GRANITE_TINY, (4, 0, 36), 8 * KIB),
@@ -259,6 +260,7 @@ def test_a_model_that_is_not_served_gets_no_settings(config: Any, engine: str, r
         (LLAMA_8B | {"head_dim": True}, "", "'head_dim'"),
         (LLAMA_8B | {"torch_dtype": "int8"}, "", "'torch_dtype'"),
         (LLAMA_8B | {"quantization_config": {"kv_cache_scheme": {"num_bits": 8}}}, "", "--kv-dt"),
+        ({"llm_config": {"model_type": "llama"}}, "", "'llm_config.num_hidden_layers' is miss"),
         ({"text_config": {"model_type": "llama"}}, "", "'text_config.num_hidden_layers' is miss"),
         (models.GPT2 | {"model_type": "mixtral"}, "", "'num_key_value_heads' is missing"),
         (models.GEMMA4_26B | {"use_bidirectional_attention": "all"}, "", "decoders only"),
@@ -331,3 +333,9 @@ def test_the_index_of_the_ssds_is_given_alone_and_in_a_cluster() -> None:
     assert files["member_index_bytes"] - files["index_bytes"] == 72 * files["blocks"]
     assert 0.9 * files["blocks"] < files["usable_blocks"] < files["blocks"]
     assert (round(files["index_bytes"] / 1e9), round(files["member_index_bytes"] / 1e9)) == (13, 18)
+
+
+@pytest.mark.slow
+def test_a_configuration_that_lists_9_mb_of_tensors_is_read() -> None:
+    listed = {"quantization_config": {"ignore": ["model.layers.0.mlp.up_proj"] * 320_000}}
+    assert sized(LLAMA_8B | listed) == sized(LLAMA_8B)

@@ -150,7 +150,7 @@ def test_a_failure_for_the_quantisation_file_is_not_taken_for_its_absence(hub: A
 
 def test_a_long_file_is_not_downloaded(hub: Any) -> None:
     hub.routes = {ROUTE: bytes(MAX_CONFIG_BYTES + 1)}
-    assert "longer than 8MiB" in run_size(NAME).stderr
+    assert "longer than 32MiB" in run_size(NAME).stderr
     assert hub.downloads == []
 
 
