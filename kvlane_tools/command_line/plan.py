@@ -15,16 +15,17 @@ from rich.progress import Progress
 from rich.table import Table
 
 from dpu_agent.base.report.run import RunCommand, run_of
+from dpu_agent.base.report.units import bytes_text
 from dpu_agent.base.tier_sizes import DRAM, NVME
 from dpu_agent.cache.shape import StoreShape, longest_block_bytes
 from kvlane.base.text.byte_sizes import parse_bytes
 from kvlane.base.text.plain_text import plain_text
-from kvlane.base.text.saved_files import title_of
 from kvlane.errors import ConfigError
 from kvlane.kernels.jit.ahead import compile_sets
 from kvlane.kernels.warm_ups import PLAN, VIRTUAL_REPLAY, policy_sets
 from kvlane.trace import TraceReader
-from kvlane.trace.options import TRACE_FILE, time_unit_option
+from kvlane.trace.files import traces_title
+from kvlane.trace.options import time_unit_option, traces_argument
 from kvlane_tools.command_line import options
 from kvlane_tools.planning.accesses import flatten
 from kvlane_tools.planning.answers import AUTO, with_answers
@@ -46,12 +47,16 @@ _UNLIKELY_DIGITS = 9
 
 
 @click.command(cls=RunCommand)
-@click.argument("trace", type=TRACE_FILE)
+@traces_argument
 @options.compared
 @click.option(
     "--capacities", required=True, help="Capacities in blocks or bytes: 1000,3000 or 4GiB,16GiB."
 )
-@click.option("--block-bytes", metavar="SIZE", help="Size of a block, for capacities in bytes.")
+@click.option(
+    "--block-bytes",
+    metavar="SIZE",
+    help="Size of a block, for capacities in bytes.  [default: a recording's]",
+)
 @click.option(
     "--memory",
     metavar="SIZE",
@@ -61,7 +66,7 @@ _UNLIKELY_DIGITS = 9
 @time_unit_option
 @options.as_json
 def plan(
-    trace: Path,
+    traces: tuple[Path, ...],
     compared: str,
     capacities: str,
     block_bytes: str | None,
@@ -74,21 +79,24 @@ def plan(
 
     TRACE has one JSON object per line. Only hash_ids, the blocks of a prompt, is required;
     time-aware policies also read timestamp (ms). Related formats and compressed files work too, and
-    - is standard input.
+    - is standard input. Several files, or a folder of them, are merged by time.
 
     hit_rate counts every cached block. prefix_hit_rate counts only those before a request's first
     miss, because an engine must recompute everything after it.
     """
     names = policy_names(compared)
-    sizes = parse_capacities(_in_blocks(capacities, block_bytes, is_ssd=memory is not None))
-    hierarchies = [] if memory is None else _below_memory(memory, sizes, block_bytes)
+    given_bytes = parse_bytes(block_bytes) if block_bytes else 0
+    awaits_size = not block_bytes and (memory is not None or "B" in capacities.upper())
+    caches = None if awaits_size else _caches(capacities, memory, given_bytes)  # fail early
     errors = Console(stderr=True)
-    title = plain_text(title_of(trace))
+    title = plain_text(traces_title(traces))
     with errors.status(escape(f"reading {title}")):
-        reader = TraceReader(trace, blocks_suffice=True, time_unit=time_unit)
+        reader = TraceReader(*traces, blocks_suffice=True, time_unit=time_unit)
         prompts = flatten(reader)
         tokens = reader.block_tokens(None, _USUAL_BLOCK_TOKENS).tokens
         accesses = with_answers(prompts, tokens, save_answers)
+    block_size = given_bytes or reader.block_bytes()
+    sizes, hierarchies = caches or _caches(capacities, memory, block_size)
     for remark in reader.remarks():
         click.echo(remark, err=True)
     compile_sets([VIRTUAL_REPLAY if hierarchies else PLAN, *policy_sets(names)])
@@ -111,6 +119,9 @@ def plan(
         run = run_of(click.get_current_context(), trace=title)
         console = Console()
         console.print(_table(rates))
+        source = "as given" if given_bytes else "as recorded"
+        size = f"has {bytes_text(block_size)}, {source}" if block_size else "may have any size"
+        console.print(f"No model is assumed: a block {size}.", highlight=False)
         if not hierarchies:
             console.print(
                 "Each capacity is memory, and all usable. For an SSD tier, give --memory."
@@ -119,11 +130,14 @@ def plan(
         console.print(cell(told), soft_wrap=True)
 
 
-def _below_memory(
-    memory: str, sizes: list[int], block_bytes: str | None
-) -> list[list[VirtualTier]]:
-    """Return an agent's two tiers for each SSD capacity in blocks."""
-    if not block_bytes or not (size := parse_bytes(block_bytes)):
+def _caches(
+    capacities: str, memory: str | None, size: int
+) -> tuple[list[int], list[list[VirtualTier]]]:
+    """Return the capacities in blocks, and with ``memory`` an agent's two tiers for each."""
+    sizes = parse_capacities(_in_blocks(capacities, size, is_ssd=memory is not None))
+    if memory is None:
+        return sizes, []
+    if not size:
         raise ConfigError("--memory needs the size of a block; give --block-bytes")
     blocks = parse_bytes(memory) // size
     if not 1 <= blocks <= MAX_CAPACITY_BLOCKS:
@@ -131,7 +145,7 @@ def _below_memory(
             f"--memory holds {blocks:,} blocks; give the bytes of 1 to {MAX_CAPACITY_BLOCKS:,}"
         )
     top = VirtualTier(DRAM, blocks, "lru", True, block_bytes=size)
-    return [[top, VirtualTier(NVME, each, "lru", True, block_bytes=size)] for each in sizes]
+    return sizes, [[top, VirtualTier(NVME, each, "lru", True, block_bytes=size)] for each in sizes]
 
 
 def _usable_text(tiers: list[VirtualTier]) -> str:
@@ -142,12 +156,12 @@ def _usable_text(tiers: list[VirtualTier]) -> str:
     return f"Usable blocks: {', '.join(parts)}. A block may be in both."
 
 
-def _in_blocks(capacities: str, block_bytes: str | None, *, is_ssd: bool) -> str:
+def _in_blocks(capacities: str, size: int, *, is_ssd: bool) -> str:
     """Replace each capacity that has a unit of bytes by its number of blocks."""
     words = capacities.split(",")
     if not any(is_size := [word.strip().upper().endswith("B") for word in words]):
         return capacities
-    if not block_bytes or not (size := parse_bytes(block_bytes)):
+    if not size:
         raise ConfigError(
             "--capacities has bytes, which need the size of a block; give --block-bytes"
         )

@@ -41,6 +41,7 @@ class _Trace:
     requests: int = 0
     blocks: int = 0
     written_bytes: int = 0
+    block_bytes: int = 0
     is_full: bool = False
     block_tokens: set[int] = field(default_factory=set)
     progress: RecordResponse = field(default_factory=RecordResponse)
@@ -48,12 +49,13 @@ class _Trace:
     def add(self, response: RecordResponse) -> None:
         if not response.key_counts:
             self.progress = response
+            self.block_bytes = response.block_bytes or self.block_bytes
         self.pending.add(response)
         self.write()
 
     def write(self, *, is_last: bool = False) -> None:
         for request in self.pending.take(is_last=is_last):
-            line = request.line()
+            line = request.line(self.block_bytes)
             self.is_full |= self.written_bytes + len(line) > self.most_bytes
             if self.is_full:
                 return
@@ -79,8 +81,6 @@ class _Trace:
             yield "The namespaces differ in their tokens per block; record one with --tenant."
         if self.requests and path != _STANDARD_OUTPUT:
             capacities = ",".join(str(max(self.blocks // part, 1)) for part in (64, 16, 4))
-            if self.progress.block_bytes:
-                capacities += f" --block-bytes {self.progress.block_bytes}"
             yield f"Next: kvlane plan {shlex.quote(str(path))} --capacities {capacities}"
 
 
@@ -112,9 +112,9 @@ def record(
     """Write the lookups of the agent at TARGET into TRACE, for `kvlane plan` and `kvlane replay`.
 
     TRACE is a new file, compressed if its name ends in .gz, .zst, .xz or .bz2, or - for standard
-    output. It has times and random ids, and no tokens, keys or names. Ctrl-C or a closed terminal
-    ends the recording early and keeps the trace. This needs the permission administer. The exit
-    code is 1 if no lookup came.
+    output. It has times, random ids and the size of a block, and no tokens, keys or names. Ctrl-C
+    or a closed terminal ends the recording early and keeps the trace. This needs the permission
+    administer. The exit code is 1 if no lookup came.
     """
     if tenant == "" or not duration_s > 0:
         raise click.UsageError("--tenant is empty, or --duration-s is no number; correct it")

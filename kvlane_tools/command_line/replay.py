@@ -33,6 +33,7 @@ from kvlane.control.choices import DATA_PATHS
 from kvlane.errors import ConfigError, KvlaneError
 from kvlane.limits import DEFAULT_QUEUE_DEPTH, MAX_QUEUE_DEPTH
 from kvlane.namespace import PADDED, Namespace
+from kvlane.trace.files import trace_files
 from kvlane.trace.options import TRACE_FILE, block_tokens_option, time_unit_option
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import NamedAgent, config_option
@@ -229,7 +230,8 @@ def _fall_back_to_virtual(ctx: click.Context, lack: str) -> None:
     typed = ParameterSource.COMMANDLINE
     given = {name: ctx.params[name] for name in names if ctx.get_parameter_source(name) is typed}
     given["tiers"] = [f"{tier.name}={tier.capacity_bytes}" for tier in parse_tiers(given["tiers"])]
-    ctx.invoke(virtual_replay, **given | {"policies": ctx.params["policies"]})
+    given |= {"traces": (ctx.params["trace"],), "policies": ctx.params["policies"]}
+    ctx.invoke(virtual_replay, **given)
 
 
 class ReplayCommand(RunCommand):
@@ -355,11 +357,12 @@ def replay(  # noqa: PLR0913 - one argument for each option, as click passes the
     rest. The exit code is 1 if any block came back wrong.
 
     TRACE has the Mooncake format, one JSON object per line: timestamp (ms), input_length and
-    output_length (tokens), hash_ids (blocks of the prompt). Related formats and compressed files
-    work too, and - is standard input. Without TRACE, 1,000 synthetic chat requests are used.
+    output_length (tokens), hash_ids (blocks of the prompt). Related formats, compressed files and
+    folders work too, and - is standard input. Without TRACE, 1,000 synthetic chat requests are
+    used.
     """
     if report is not None:
-        check_can_write(report, trace)
+        check_can_write(report, *trace_files(filter(None, [trace])))
     if path is not None or not target.startswith(SCHEME):
         is_named = ctx.get_parameter_source("target") is not ParameterSource.DEFAULT
         agent = NamedAgent(target if is_named else None, path, nic["tls_directory"])

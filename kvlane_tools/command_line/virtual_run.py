@@ -10,6 +10,7 @@ from itertools import islice
 from pathlib import Path
 
 import click
+from click.core import ParameterSource
 from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
@@ -23,12 +24,12 @@ from dpu_agent.config import NvmeConfig
 from dpu_agent.tiers.movers.prefetch import PrefetchMode
 from kvlane.base.text.byte_sizes import format_bytes, parse_bytes
 from kvlane.base.text.plain_text import plain_text
-from kvlane.base.text.saved_files import title_of
 from kvlane.errors import ConfigError
 from kvlane.kernels.jit.ahead import compile_sets
 from kvlane.kernels.warm_ups import VIRTUAL_REPLAY, policy_sets
 from kvlane.trace import TraceReader
-from kvlane.trace.options import TRACE_FILE, block_tokens_option, time_unit_option
+from kvlane.trace.files import traces_title
+from kvlane.trace.options import block_tokens_option, time_unit_option, traces_argument
 from kvlane_tools.command_line import options
 from kvlane_tools.planning.accesses import flatten
 from kvlane_tools.planning.answers import with_answers
@@ -61,7 +62,7 @@ _DEFAULTS = NvmeConfig()
 
 
 @click.command("replay --virtual", cls=RunCommand)
-@click.argument("trace", type=TRACE_FILE)
+@traces_argument
 @click.option(
     "--tier",
     "tiers",
@@ -99,7 +100,10 @@ _DEFAULTS = NvmeConfig()
     default=DEFAULT_PROFILE,
     help=f"Costs of memory and prefill: {', '.join(shipped_profiles())}, or a YAML file.",
 )
-@click.option("--block-bytes", help="Size of a block.  [default: set by the profile's model]")
+@click.option(
+    "--block-bytes",
+    help="Size of a block.  [default: a recording's, else that of the profile's model]",
+)
 @block_tokens_option
 @options.save_answers
 @time_unit_option
@@ -118,7 +122,7 @@ _DEFAULTS = NvmeConfig()
 @options.as_json
 def virtual_replay(  # noqa: PLR0913 - one argument for each option, as click passes them
     *,
-    trace: Path,
+    traces: tuple[Path, ...],
     tiers: tuple[str, ...],
     policies: tuple[str, ...],
     prefetch: str,
@@ -139,31 +143,34 @@ def virtual_replay(  # noqa: PLR0913 - one argument for each option, as click pa
 ) -> None:
     """Replay TRACE over tiers in virtual time, with the agent's policies but no payload.
 
-    See kvlane replay --help for the format of TRACE. Blocks are demoted when a tier is full, and
-    promoted when a request needs them.
+    See kvlane replay --help for the format of TRACE. Several files are merged by time. Blocks are
+    demoted when a tier is full, and promoted when a request needs them. The tables show other
+    policies only if --policies names them; the report and the JSON have all by default.
     """
+    reader, title = TraceReader(*traces, time_unit=time_unit), traces_title(traces)
     if report is not None:
-        check_can_write(report, trace)
-    _with_budget(
-        virtual_tiers(tiers, policies, 1), budget
-    )  # check the options before reading a long trace
+        check_can_write(report, *reader.files)
+    # This checks the options before a long trace is read.
+    lowest = _with_budget(virtual_tiers(tiers, policies, 1), budget)[-1]
     profile = load_profile(profile_name)
     given_bytes = None if block_bytes is None else _parse_size("--block-bytes", block_bytes)
     if given_bytes == 0:
         raise ConfigError("--block-bytes must be at least 1")
     names, factors = policy_names(compared), parse_scales(scales)
+    origin = click.get_current_context().get_parameter_source("compared")
+    shown = names if origin is ParameterSource.COMMANDLINE else [lowest.policy]
+    names = names if as_json or report else shown
     rate = _parse_size("--prefetch-bytes-per-s", prefetch_rate)
     compile_sets([VIRTUAL_REPLAY, *policy_sets(names)])
-    with Console(stderr=True).status(escape(f"reading {plain_text(title_of(trace))}")) as status:
-        reader = TraceReader(trace, time_unit=time_unit)
+    with Console(stderr=True).status(escape(f"reading {plain_text(title)}")) as status:
         prompts = flatten(islice(reader, limit))
         tokens = reader.block_tokens(block_tokens, profile.model.block_tokens)
         accesses = with_answers(prompts, tokens.tokens, save_answers)
         profile = with_block_tokens(profile, tokens.tokens)
-        size = given_bytes or profile.model.block_bytes
+        size = given_bytes or reader.block_bytes() or profile.model.block_bytes
         chosen = _with_budget(virtual_tiers(tiers, policies, size), budget)
         job = VirtualJob(
-            trace=title_of(trace),
+            trace=title,
             tiers=chosen,
             block_bytes=size,
             profile=profile,
@@ -174,31 +181,33 @@ def virtual_replay(  # noqa: PLR0913 - one argument for each option, as click pa
             wanted_hit_rate=want_hit_rate,
             least_gain_per_gib=worth_per_gib,
             given_bytes={tier.name: tier.capacity_bytes for tier in parse_tiers(tiers)},
-            run=_run(trace, chosen),
+            run=_run(title, chosen),
+            size_origin="given" if given_bytes else "recorded" if reader.block_bytes() else "",
             trace_remarks=(*reader.remarks(), *filter(None, [tokens.remark])),
         )
         replay = replay_virtually(accesses, job, status.update)
-    _print_result(replay, as_json=as_json)
+    _print_result(replay, shown, as_json=as_json)
     if report is not None:
         write_page(report, as_page(replay))
 
 
-def _run(trace: Path, tiers: Sequence[VirtualTier]) -> Run:
+def _run(title: str, tiers: Sequence[VirtualTier]) -> Run:
     policy = ", ".join(f"{tier_text(tier.name)} {tier.policy}" for tier in tiers)
     context = click.get_current_context()
-    return run_of(context, trace=title_of(trace), target="virtual time", policy=policy)
+    return run_of(context, trace=title, target="virtual time", policy=policy)
 
 
-def _print_result(replay: VirtualReplay, *, as_json: bool) -> None:
+def _print_result(replay: VirtualReplay, policies: Sequence[str], *, as_json: bool) -> None:
     for remark in remarks(replay):
         click.echo(remark, err=True)
     if as_json:
         click.echo(json.dumps(as_figures(replay)))
         return
     console = Console()
-    console.print(_totals_table(replay), _tier_table(replay), _curve_table(replay))
+    console.print(_totals_table(replay), _tier_table(replay), _curve_table(replay, policies))
     if replay.least or replay.worthwhile:
         console.print(_sizing_table(replay))
+    click.echo(plain_text(replay.job.assumptions()))
 
 
 def _parse_size(option: str, text: str | int) -> int:
@@ -271,9 +280,9 @@ def _totals_table(replay: VirtualReplay) -> Table:
         ("blocks asked for", f"{outcome.total('asked'):,}"),
         ("hit rate", share_text(outcome.hit_rate)),
         ("prefix hit rate", share_text(outcome.prefix_hit_rate)),
-        ("hits behind a gap", f"{outcome.total('stranded'):,}"),
-        ("orphans at the end", f"{outcome.total('orphaned'):,}"),
-        ("held twice at the end", f"{outcome.duplicated_blocks:,}"),
+        ("stored, but after a miss", f"{outcome.total('stranded'):,}"),
+        ("blocks left without their prefix", f"{outcome.total('orphaned'):,}"),
+        ("blocks left in several tiers", f"{outcome.duplicated_blocks:,}"),
         *_prefetch_rows(replay),
         *(wear_rows(replay.wear) if replay.wear else ()),
         ("prefill tokens saved", f"{prefill.tokens_saved:,} of {prefill.tokens_asked:,}"),
@@ -332,10 +341,10 @@ def _tier_table(replay: VirtualReplay) -> Table:
     return table
 
 
-def _curve_table(replay: VirtualReplay) -> Table:
+def _curve_table(replay: VirtualReplay, policies: Sequence[str]) -> Table:
     figures = ["capacity of all tiers", "blocks", "hit rate", "prefix hit rate"]
     table = figures_table("hit rates by policy of the lowest tier", ["policy"], figures)
-    for point in replay.points:
+    for point in (each for each in replay.points if each.policy in policies):
         size = bytes_text(point.capacity_blocks * replay.job.block_bytes)
         rates = share_text(point.hit_rate), share_text(point.prefix_hit_rate)
         table.add_row(point.policy, size, f"{point.capacity_blocks:,}", *rates)

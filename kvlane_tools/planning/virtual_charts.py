@@ -110,11 +110,11 @@ def waste_chart(windows: Mapping[str, Any]) -> str:
     """Orphaned blocks over time."""
     pairs = zip(windows["orphaned_blocks"], windows["present_blocks"], strict=True)
     return time_figure(
-        "Orphans over time",
+        "Blocks without their prefix over time",
         "% of the stored blocks",
         _minutes(windows),
-        {"orphans": [100 * orphaned / present if present else 0.0 for orphaned, present in pairs]},
-        "An orphan is a stored block that no prefix reaches, because a predecessor is missing.",
+        {"blocks": [100 * orphaned / present if present else 0.0 for orphaned, present in pairs]},
+        "No request can use these stored blocks, because an earlier block is missing.",
         _percent_text,
     )
 

@@ -67,6 +67,21 @@ class VirtualJob:
     run: Run = field(default_factory=Run)
     trace_remarks: tuple[str, ...] = ()
     """Remarks on how the trace was read."""
+    size_origin: str = ""
+    """Whether ``block_bytes`` was "given" or "recorded"; empty if it is the model's."""
+
+    def assumptions(self) -> str:
+        """Name the model, and the figures that rest on it."""
+        model, size = self.profile.model.name or self.profile_name, bytes_text(self.block_bytes)
+        if self.size_origin:
+            return (
+                f"A block has {size}, as {self.size_origin}. Times and operations assume {model}; "
+                f"--profile sets another model."
+            )
+        return (
+            f"This plan assumes {model}, and so blocks of {size}. For another model, give "
+            f"--block-bytes or --profile."
+        )
 
     def size_text(self, tier: VirtualTier) -> str:
         """Format a tier's size, such as 4.0 GiB."""

@@ -26,11 +26,27 @@ from kvlane_tools.planning.wear import wear_rows
 from kvlane_tools.report.words import counted, tier_text
 
 _WASTE = (
-    ("hits behind a gap", "stranded_hits", "Stored blocks that follow a miss and are recomputed."),
-    ("orphaning evictions", "orphaning_evictions", "Blocks dropped while a successor stayed."),
-    ("orphans at the end", "orphaned_blocks_at_end", "Stored blocks that no prefix reaches."),
-    ("orphans, mean share", "orphaned_share", "Orphans per stored block, over all windows."),
-    ("held twice at the end", "duplicated_blocks_at_end", "Blocks that are in several tiers."),
+    (
+        "stored, but after a miss",
+        "stranded_hits",
+        "Stored blocks that follow a miss and are recomputed.",
+    ),
+    (
+        "evicted from within a prefix",
+        "orphaning_evictions",
+        "Blocks dropped while a successor stayed.",
+    ),
+    (
+        "blocks left without their prefix",
+        "orphaned_blocks_at_end",
+        "Stored blocks that no prefix reaches.",
+    ),
+    ("mean share without a prefix", "orphaned_share", "Their share, over all windows."),
+    (
+        "blocks left in several tiers",
+        "duplicated_blocks_at_end",
+        "Blocks that are in several tiers.",
+    ),
     ("dropped", "dropped_blocks", "Blocks whose last copy was evicted."),
     ("dropped unread", "dropped_unread_blocks", "Dropped blocks that were never a prefix hit."),
     ("refused", "refused_blocks", "New blocks that no tier admitted."),
@@ -70,6 +86,7 @@ def _summary(replay: VirtualReplay) -> Section:
         [
             *run_line(replay.job.run),
             paragraph(f"Tiers, top first: {tiers}."),
+            paragraph(replay.job.assumptions()),
             facts(
                 [
                     ("hit rate", share_text(outcome.hit_rate)),

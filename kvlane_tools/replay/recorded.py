@@ -19,6 +19,7 @@ import numpy as np
 from kvlane.capsule import Opcode
 from kvlane.control.v1.traffic_pb2 import RecordResponse
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
+from kvlane.trace.shapes import BLOCK_BYTES, RECORDING, RECORDING_VERSION
 
 _HINT, _LACK = 0, 3
 _HELD_US = 2_000_000
@@ -34,13 +35,15 @@ class RecordedRequest:
     block_tokens: int
     ids: list[int]
 
-    def line(self) -> bytes:
+    def line(self, block_bytes: int) -> bytes:
         """Return the request in the Mooncake format. It has no length without ``block_tokens``."""
         fields = {
             "timestamp": self.time_us / 1000,
             "input_length": len(self.ids) * self.block_tokens,
             "output_length": 0,
             "block_tokens": self.block_tokens,
+            BLOCK_BYTES: block_bytes,
+            RECORDING: RECORDING_VERSION,
             "hash_ids": self.ids,
         }
         return json.dumps(fields, separators=(",", ":")).encode() + b"\n"

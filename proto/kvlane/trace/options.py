@@ -8,9 +8,12 @@ import click
 
 from kvlane.trace.values import TIME_UNITS_MS
 
-TRACE_FILE = click.Path(exists=True, dir_okay=False, allow_dash=True, path_type=Path)
-"""A file, a pipe, or ``-`` for standard input."""
+TRACE_FILE = click.Path(exists=True, allow_dash=True, path_type=Path)
+"""A file, a folder, a pipe, or ``-`` for standard input."""
 
+traces_argument = click.argument(
+    "traces", type=TRACE_FILE, nargs=-1, required=True, metavar="TRACE..."
+)
 time_unit_option = click.option(
     "--time-unit",
     type=click.Choice(list(TIME_UNITS_MS)),

@@ -14,13 +14,18 @@ from numpy.typing import NDArray
 from kvlane.base.text.plain_text import plain_text
 from kvlane.base.text.saved_files import STANDARD_INPUT, UnreadableFileError, open_text
 from kvlane.errors import TraceFormatError
+from kvlane.trace.files import refuse_binary_table, trace_files
 from kvlane.trace.request import Request, Sessions
 from kvlane.trace.rows import EXAMPLE, read_rows
 from kvlane.trace.shapes import (
+    BLOCK_BYTES,
     BLOCKS,
     DELAY,
     INPUT,
     OUTPUT,
+    RECORDING,
+    RECORDING_VERSION,
+    SCOPE,
     SESSION,
     TIME,
     Shape,
@@ -41,6 +46,8 @@ _MOST_PER_SECOND = 300
 _MISSING = (None, "")
 _FEW_REQUESTS = 20
 """The fewest requests from which a rate is judged."""
+_NUMBER_BITS = 32
+"""A shorter id is no hash: it numbers the blocks of one file."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,16 +94,25 @@ def _fits(candidate: int, tokens: NDArray[np.float64], blocks: NDArray[np.float6
     return float(np.mean(np.abs(blocks - tokens / candidate) < 1)) >= _FITTING_SHARE
 
 
+def _name_of(path: Path) -> str:
+    return "standard input" if path == STANDARD_INPUT else str(path)
+
+
 class TraceReader:
     """Iterates over the requests of one trace. Use it only once, because it may read a pipe."""
 
     def __init__(
-        self, path: Path, *, blocks_suffice: bool = False, time_unit: str | None = None
+        self, *paths: Path, blocks_suffice: bool = False, time_unit: str | None = None
     ) -> None:
-        """``path`` may be ``-`` for standard input. With ``blocks_suffice``, a missing prompt
-        length counts as 0. ``time_unit``, a key of ``TIME_UNITS_MS``, overrides the format's."""
-        self.name = "standard input" if path == STANDARD_INPUT else str(path)
-        self._path = path
+        """A path is a file, a folder or ``-``. With ``blocks_suffice``, a missing prompt length
+        counts as 0. ``time_unit``, a key of ``TIME_UNITS_MS``, overrides the format's."""
+        self.name = _name_of(paths[0]) + (" and the other files" if paths[1:] else "")
+        self.files = trace_files(paths)
+        self._file_number = 0
+        self._stated_tokens: int | None = None
+        self._recorded_bytes = self._sized_requests = 0
+        self._has_numbered_blocks = False
+        self._without_times: list[str] = []
         self._blocks_suffice = blocks_suffice
         self._time_unit = time_unit
         self._shape = Shape()
@@ -136,41 +152,69 @@ class TraceReader:
             yield replace(request, timestamp_ms=time_ms) if shift_ms else request
 
     def _requests(self) -> Iterator[Request]:
-        """Yield the requests in the file's order."""
+        """Yield the requests in the order of the files and their lines."""
+        for number, path in enumerate(self.files):
+            self._file_number, self._last_stated_ms = number, 0.0
+            self._has_begun = self._has_times = False
+            yield from self._requests_in(path, _name_of(path))
+            if self._has_begun and not self._has_times:
+                self._without_times.append(_name_of(path))
+
+    def _requests_in(self, path: Path, name: str) -> Iterator[Request]:
         try:
-            with open_text(self._path) as lines:
-                for line, record in read_rows(lines, self.name):
+            with open_text(path) as lines:
+                refuse_binary_table(lines)
+                for line, record in read_rows(lines, name):
                     try:
                         yield from self._read(record)
                     except (ValueError, OverflowError) as error:
-                        raise TraceFormatError(f"{self.name}:{line}: {error}") from error
+                        raise TraceFormatError(f"{name}:{line}: {error}") from error
         except UnreadableFileError as error:
-            raise TraceFormatError(f"{self.name}: {error}") from error
+            raise TraceFormatError(f"{name}: {error}") from error
+        except (FileNotFoundError, PermissionError) as error:
+            raise TraceFormatError(f"{name}: {error.strerror}; name a readable file") from error
 
     def _read(self, record: dict[str, Any]) -> Iterator[Request]:
         if BLOCKS in record or not is_compound(record):
             self._begin(record)
+            self._note_recording(record)
             fields = canonical(record)
             scope = str(fields.get("model_name") or "") if self._shape.is_lmcache else ""
-            yield self._request(fields, scope)
+            yield self._request(fields, scope, record.get(SCOPE))
             return
         self._compounds += 1
         self._without_hashes += lacks_hashes(record)
         place = f"record {self._compounds}"
-        scope = scope_of(record, place)
+        if (scope := scope_of(record, place)) and self._file_number:
+            scope += f"\n{self._file_number}"
         for inner in requests_of(record, place):
             self._begin(record)
-            yield self._request(inner, scope)
+            yield self._request(inner, scope, record.get(SCOPE))
+
+    def _note_recording(self, record: Mapping[str, Any]) -> None:
+        if RECORDING not in record:
+            return
+        if length_of(record, RECORDING) > RECORDING_VERSION:
+            raise ValueError("a newer release of kvlane has recorded this; upgrade kvlane")
+        if BLOCK_BYTES in record and (size := length_of(record, BLOCK_BYTES)):
+            self._recorded_bytes += size
+            self._sized_requests += 1
 
     def _begin(self, first: Mapping[str, Any]) -> None:
-        """Take the shape of the trace from its first record with a request."""
+        """Take the shape of a file from its first record with a request."""
         if self._has_begun:
             return
         self._has_begun = True
         self._shape = shape_of(first)
-        self._times = ArrivalTimes(self._time_unit, self._shape.time_unit)
+        self._times = ArrivalTimes(self._time_unit, self._shape.time_unit, self._times.origin_ms)
+        self._stated_tokens = self._stated_tokens or self._shape.block_tokens
+        if self._shape.block_tokens not in (None, self._stated_tokens):
+            raise ValueError(
+                f"its blocks have {self._shape.block_tokens} tokens, and those of an earlier file "
+                f"{self._stated_tokens}; give the files one at a time"
+            )
 
-    def _request(self, record: Mapping[str, Any], scope: str) -> Request:
+    def _request(self, record: Mapping[str, Any], scope: str, stated_scope: object) -> Request:
         shape = self._shape
         blocks = record.get(BLOCKS)
         if blocks is None:
@@ -181,11 +225,15 @@ class TraceReader:
                 f"prompt; the fields here are {fields or 'none'}"
             )
         names = block_names_of(blocks, scope, shape.blocks_field)
+        if self._file_number and stated_scope != "global":
+            first = self._file_number << _NUMBER_BITS
+            given, names = names, tuple(n if n >> _NUMBER_BITS else first + n for n in names)
+            self._has_numbered_blocks |= names != given
         if record.get(INPUT) in _MISSING and shape.is_lmcache:
             record = {**record, INPUT: len(names) * (shape.block_tokens or 0)}
         if record.get(INPUT) in _MISSING and not self._blocks_suffice:
             raise ValueError("field 'input_length' is missing; only kvlane plan does without it")
-        session = record.get(SESSION)
+        session = None if record.get(SESSION) is None else f"{self._file_number} {record[SESSION]}"
         request = Request(
             timestamp_ms=self._arrival_ms(record, session),
             input_tokens=0 if record.get(INPUT) in _MISSING else length_of(record, INPUT),
@@ -194,11 +242,11 @@ class TraceReader:
         )
         if session is not None:
             if record.get(DELAY) not in _MISSING:
-                request = self._sessions.whole(str(session), request)
-            self._sessions.remember(str(session), request)
+                request = self._sessions.whole(session, request)
+            self._sessions.remember(session, request)
         return request
 
-    def _arrival_ms(self, record: Mapping[str, Any], session: object) -> float:
+    def _arrival_ms(self, record: Mapping[str, Any], session: str | None) -> float:
         time = record.get(TIME)
         if time not in _MISSING:
             self._has_times = True
@@ -208,26 +256,31 @@ class TraceReader:
         if delay not in _MISSING and session is None:
             raise ValueError("a delay needs a session_id to identify the previous request")
         if delay not in _MISSING:
-            return self._sessions.time_after_ms(str(session), self._times.duration_ms(delay))
+            return self._sessions.time_after_ms(session, self._times.duration_ms(delay))
         if self._has_times and not self._blocks_suffice and session is None:
             raise ValueError("field 'timestamp' is missing, but earlier lines have it")
-        if session is not None and str(session) in self._sessions:
-            return self._sessions.time_after_ms(str(session), 0)
+        if session is not None and session in self._sessions:
+            return self._sessions.time_after_ms(session, 0)
         return self._last_stated_ms
 
     def block_tokens(self, given: int | None, usual: int) -> BlockTokens:
         """Return the tokens per block once the requests are read; see ``choose_block_tokens``."""
-        known = given or self._shape.block_tokens
+        known = given or self._stated_tokens
         return choose_block_tokens(self._input_tokens, self._block_counts, known, usual)
+
+    def block_bytes(self) -> int:
+        """Return a recording's mean block size once the requests are read; 0 if it states none."""
+        return self._recorded_bytes // max(1, self._sized_requests)
 
     def remarks(self) -> list[str]:
         """Return warnings about possible misreadings; an ordinary trace has none."""
         found = []
         name = plain_text(self.name)
         requests, seconds = len(self._input_tokens), self._span_ms / 1e3
-        if not self._has_times:
+        if self._without_times:
             found.append(
-                f"{name} has no times (timestamp): all requests, or sessions, begin at once."
+                f"{plain_text(self._without_times[0])} has no times (timestamp): all requests, or "
+                f"sessions, begin at once."
             )
         elif (
             self._time_unit is None
@@ -237,6 +290,11 @@ class TraceReader:
             found.append(
                 f"{name} has {requests / seconds:,.0f} requests a second if its times are in "
                 f"{self._times.unit}; --time-unit s reads them as seconds."
+            )
+        if self._has_numbered_blocks:
+            found.append(
+                "The files number their blocks, so equal ids in two files count as different "
+                "blocks. If they are parts of one trace, join them with cat."
             )
         if self._without_hashes:
             found.append(

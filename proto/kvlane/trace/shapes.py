@@ -9,7 +9,8 @@ from functools import lru_cache
 from typing import Any
 
 TIME, INPUT, OUTPUT, BLOCKS = "timestamp", "input_length", "output_length", "hash_ids"
-DELAY, SESSION = "delay", "session_id"
+DELAY, SESSION, SCOPE = "delay", "session_id", "hash_id_scope"
+RECORDING, RECORDING_VERSION, BLOCK_BYTES = "kvlane_recording", 2, "block_bytes"
 _CHUNKS = "chunk_hashes"
 _LMCACHE_BLOCK_TOKENS = 256
 """The default of LMCache, whose log within an engine's process states no size."""
@@ -152,8 +153,8 @@ def requests_of(record: dict[str, Any], place: str) -> Iterator[dict[str, Any]]:
 
 
 def scope_of(record: Mapping[str, Any], place: str) -> str:
-    """The session to which a record's block names are local; empty where they are global."""
-    return _session_name(record, place) if record.get("hash_id_scope") == "local" else ""
+    """The session to which a record's block names are local; empty if it states no such scope."""
+    return _session_name(record, place) if record.get(SCOPE) == "local" else ""
 
 
 def _session_name(session: Mapping[str, Any], place: str) -> str:

@@ -117,8 +117,10 @@ def _hashed(text: str) -> int:
 class ArrivalTimes:
     """Turns the times of one trace into milliseconds after its first request."""
 
-    def __init__(self, unit: str | None, usual_unit: str) -> None:
-        """``unit`` is the user's choice, which overrides the format's ``usual_unit``."""
+    def __init__(self, unit: str | None, usual_unit: str, origin_ms: float = 0) -> None:
+        """``unit`` is the user's choice, which overrides the format's ``usual_unit``. Dates count
+        from ``origin_ms``, which an earlier file may have set, or else from the first."""
+        self.origin_ms = origin_ms
         self.unit = unit or usual_unit
         self._is_told = unit is not None
         self._factor = self._delay_factor = TIME_UNITS_MS[self.unit]
@@ -141,7 +143,7 @@ class ArrivalTimes:
 
     def _since_first_date(self, date_ms: float) -> float:
         if self._start_ms is None:
-            self._start_ms = date_ms
+            self._start_ms = self.origin_ms = self.origin_ms or date_ms
         return date_ms - self._start_ms
 
     def _begin(self, first: float) -> None:
@@ -150,7 +152,9 @@ class ArrivalTimes:
             self.unit = next((unit for unit, least in _SINCE_1970 if first >= least), self.unit)
             self._factor = TIME_UNITS_MS[self.unit]
         first_ms = first * self._factor
-        self._start_ms = first_ms if first_ms >= _YEAR_2000_MS else 0
+        self._start_ms = 0
+        if first_ms >= _YEAR_2000_MS:
+            self._start_ms = self.origin_ms = self.origin_ms or first_ms
 
 
 def _time_number(value: object, name: str, expected: str) -> float:

@@ -43,6 +43,7 @@ def test_a_recorded_replay_gives_the_same_hits_again(tmp_path):
     assert 0 < first["blocks_hit"] < first["unbounded_hits"]
     assert second["remarks"] == [] or "requests a second" in second["remarks"][0]
     assert messages[1].startswith("Recorded 150 requests")
+    assert requests_in(trace)[-1]["block_bytes"] == BLOCK_BYTES
     assert kvlane(*messages[-1].split()[2:], "--policies=lru").output
 
 
@@ -83,7 +84,8 @@ def test_a_trace_has_one_tenants_lookups_and_ids_of_its_own(tmp_path):
                 theirs.match(keys)
                 ours.exist(keys[:9])
     (whole, part), (again, _) = map(requests_in, traces)
-    assert set(whole) == {"timestamp", "input_length", "output_length", "block_tokens", "hash_ids"}
+    mooncake = {"timestamp", "input_length", "output_length", "hash_ids"}
+    assert set(whole) == {*mooncake, "block_tokens", "block_bytes", "kvlane_recording"}
     assert part["hash_ids"] == whole["hash_ids"][:9]
     assert not set(whole["hash_ids"]) & {*again["hash_ids"], *keys.view(np.uint64).ravel().tolist()}
 

@@ -146,7 +146,7 @@ def test_json_and_report_say_all(tmp_path: Path, profile_file: Path) -> None:
         "Time to load, per tier",
         "Bytes moved over time",
         "Tokens left to prefill",
-        "Orphans over time",
+        "Blocks without their prefix over time",
         "Prefetch over time",
         "Hit rate against one tier's capacity",
         "Sizing",
@@ -336,3 +336,13 @@ def test_all_policies_are_compared_unless_told_otherwise(tmp_path: Path) -> None
     result = run(tmp_path, "--tier", "dram=4GiB", "--scales", "1", "--json")
     points = json.loads(result.stdout)["curve"]
     assert {point["policy"] for point in points} == {*POLICIES, *BOUNDS}
+
+
+def test_the_tables_show_only_the_policies_that_were_named(tmp_path: Path) -> None:
+    def shown(*options: str) -> set[str]:
+        result = run(tmp_path, "--tier=dram=4GiB", "--scales=1", "--policy=mq", *options)
+        return set(re.findall(r"^│ (\w+) ", result.stdout, re.MULTILINE)) & {*POLICIES, *BOUNDS}
+
+    assert shown() == shown(f"--report={tmp_path / 'report.html'}") == {"mq"}
+    assert "belady" in (tmp_path / "report.html").read_text()
+    assert shown("--policies=lru,belady") == {"lru", "belady"}
