@@ -18,7 +18,7 @@ from emulator.fabric.settings import SwitchSettings, with_texts
 from emulator.fabric.simulation import OFF, SimulatedNicSettings
 from kvlane.base.settings.config import load_mapping, setting
 from kvlane.base.text.saved_files import UnreadableFileError, cause_of, read_text
-from kvlane.base.text.yaml_text import parse_yaml
+from kvlane.base.text.yaml_text import StrictLoader, parse_yaml
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_FABRIC_CABLES, MAX_FABRIC_PACKETS, MAX_SCENARIO_BYTES
 from kvlane_tools.command_line.overrides import put_setting
@@ -138,7 +138,7 @@ class _ScenarioFile:
 
     def _line(self, place: Place) -> int:
         """Return the line of the innermost key that the file has, or 0."""
-        node, line = yaml.compose(self._text, yaml.SafeLoader), 0
+        node, line = yaml.compose(self._text, StrictLoader), 0
         for step in place:
             if isinstance(node, yaml.MappingNode):
                 key, node = next((p for p in node.value if p[0].value == step), (None, None))

@@ -2,7 +2,8 @@
 
 ``setting`` declares a field with its default, description, unit and range. A section is a nested
 dataclass, described by its docstring. A mapping of dataclasses accepts any names. ``load_file`` and
-``load_mapping`` reject unknown keys; ``render`` writes settings as YAML with their documentation.
+``load_mapping`` take dotted names, and reject unknown ones; ``render`` writes settings as YAML with
+their documentation.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import re
 import textwrap
 from collections.abc import Callable, Collection, Container, Iterator, Mapping
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial, reduce
 from pathlib import Path
 from typing import Any, cast, get_args, get_origin, get_type_hints
 
@@ -59,6 +60,7 @@ _KINDS: dict[type, str] = {
 _EXACT_IN_A_FLOAT = 1 << 53
 _TRUTHS: Mapping[str, bool] = yaml.SafeLoader.bool_values
 """Unquoted words that YAML reads as true or false."""
+_hints: Callable[[Any], Mapping[str, Any]] = cache(get_type_hints)
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,9 +227,60 @@ def load_mapping[T](cls: type[T], mapping: Mapping[str, object], where: str = "a
     ``ConfigError`` whose text starts with a field's name.
     """
     try:
-        return _build(cls, mapping, where, "")
+        return _build(cls, nested(cls, mapping, where), where, "")
     except _UnknownKeyError as error:
         raise ConfigError(f"{where}: {_unknown_key(cls, *error.args)}") from None
+
+
+def split_name(hint: Any, name: str, value: object) -> list[str]:
+    """Return the keys that a dotted name stands for, in settings of the type ``hint``.
+
+    A name that the user chooses, such as a tenant's, may contain dots. It reaches to the end if the
+    value is a mapping, and else to the last dot.
+    """
+    if get_origin(hint) is Mapping:
+        is_whole = isinstance(value, Mapping) or not dataclasses.is_dataclass(get_args(hint)[1])
+        return [name] if is_whole else name.rsplit(".", 1)
+    first, dot, rest = name.partition(".")
+    return [first, *split_name(_hint_below(hint, first), rest, value)] if dot else [name]
+
+
+def nested(cls: type, mapping: Mapping[str, object], where: str) -> dict[str, Any]:
+    """Return a copy with sections in place of dotted names; a setting may have only one form."""
+    sections: dict[str, Any] = {}
+    written: dict[tuple[Any, ...], str] = {}
+    for keys, form, value in _leaves(cls, mapping):
+        inner = sections
+        for depth, key in enumerate(keys, 1):
+            is_section = depth < len(keys) or value == {}
+            if key in inner and not (is_section and isinstance(inner[key], dict)):
+                raise ConfigError(
+                    f"{where}: {'.'.join(map(str, keys[:depth]))} is given twice, as "
+                    f"`{written[keys[:depth]]}` and as `{form}`; remove one"
+                )
+            written.setdefault(keys[:depth], form)
+            inner = inner.setdefault(key, {} if is_section else value)
+    return sections
+
+
+def _leaves(hint: Any, mapping: Mapping[Any, Any]) -> Iterator[tuple[tuple[Any, ...], str, object]]:
+    """Yield the keys of each value, its form in the document, and the value."""
+    for name, value in mapping.items():
+        keys = split_name(hint, name, value) if isinstance(name, str) else [name]
+        below = reduce(_hint_below, keys, hint)
+        is_section = dataclasses.is_dataclass(below) or get_origin(below) is Mapping
+        if is_section and isinstance(value, Mapping) and value:
+            for inner, form, each in _leaves(below, value):
+                yield (*keys, *inner), f"{name}: {{{form}}}", each
+        else:
+            yield tuple(keys), f"{name}: ...", {} if is_section and value is None else value
+
+
+def _hint_below(hint: Any, key: str) -> Any:
+    """Return the type of a section's key, or None if it is unknown."""
+    if get_origin(hint) is Mapping:
+        return get_args(hint)[1]
+    return _hints(hint).get(key) if dataclasses.is_dataclass(hint) else None
 
 
 def render(instance: object, details: Mapping[str, object] | None = None) -> str:
@@ -242,7 +295,7 @@ def render(instance: object, details: Mapping[str, object] | None = None) -> str
 
 def _build[T](cls: type[T], mapping: Mapping[str, object], where: str, path: str) -> T:
     known = {field.name: field for field in dataclasses.fields(cast(Any, cls))}
-    hints = get_type_hints(cls)
+    hints = _hints(cls)
     values: dict[str, object] = {}
     for name, value in mapping.items():
         if removed := REMOVED_SETTINGS.get(f"{path}{name}"):
@@ -284,7 +337,7 @@ def _unknown_key(root: Any, name: str, known: list[str], path: str) -> str:
 
 
 def _dotted_names(section: Any, path: str) -> Iterator[str]:
-    hints = get_type_hints(section)
+    hints = _hints(section)
     for field in dataclasses.fields(section):
         yield path + field.name
         if dataclasses.is_dataclass(hints[field.name]):
@@ -355,6 +408,8 @@ def _scalar(value: object, hint: Any, about: Setting) -> object:
         value = about.words[value]
     if about.unit == BYTES and value not in about.words.values():
         value = parse_bytes(value)
+    if value is False and "off" in (about.choices or ()):  # YAML reads the word so
+        value = "off"
     value = _as_meant(value, hint)
     # Compare exact types, because a bool is also an int.
     if type(value) is not hint:

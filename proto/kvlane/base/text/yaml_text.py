@@ -12,6 +12,7 @@ from kvlane.errors import ConfigError
 from kvlane.limits import MAX_YAML_DEPTH, MAX_YAML_VALUES
 
 _OCTAL = re.compile(r"[-+]?0[0-9_]+")
+_IPV6_ENDPOINT = re.compile(r"\[[0-9A-Fa-f]*:[\w:.%-]*\]:[0-9]+")
 _TAB = "'\\t' that cannot start"
 
 
@@ -19,7 +20,7 @@ def parse_yaml(text: str, where: str) -> object:
     """Parse a document; ``ConfigError`` names ``where``, the line and the remedy."""
     try:
         # The loader is a SafeLoader: it builds plain values only.
-        return yaml.load(text, Loader=_StrictLoader)
+        return yaml.load(text, Loader=StrictLoader)
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark
         place = f" line {mark.line + 1}, column {mark.column + 1}:" if mark else ""
@@ -32,13 +33,25 @@ def parse_yaml(text: str, where: str) -> object:
         raise ConfigError(f"{where}: not readable as YAML ({error}); correct it") from error
 
 
-class _StrictLoader(yaml.SafeLoader):
+class StrictLoader(yaml.SafeLoader):
     """A safe loader that also rejects duplicate keys, octal numbers and runaway aliases."""
 
     def __init__(self, stream: str) -> None:
         super().__init__(stream)
         self._depth = 0
         self._values_in: dict[yaml.Node, int] = {}
+
+    def fetch_flow_sequence_start(self) -> None:
+        """Take ``[::]:50057`` for a text, where YAML would begin a list and then fail."""
+        scanner: Any = super()  # its methods have no types
+        if not (found := _IPV6_ENDPOINT.match(self.buffer, self.pointer)):
+            scanner.fetch_flow_sequence_start()
+        elif not self.flow_level:
+            scanner.fetch_plain()
+        else:
+            start = scanner.get_mark()
+            scanner.forward(len(found[0]))
+            self.tokens.append(yaml.ScalarToken(found[0], True, start, scanner.get_mark()))
 
     def compose_node(self, parent: yaml.Node | None, index: yaml.Node | int | None) -> yaml.Node:
         """Compose a node, limiting its depth and its size with all aliases expanded."""
@@ -81,7 +94,7 @@ class _StrictLoader(yaml.SafeLoader):
         return self.construct_yaml_int(node)
 
 
-_StrictLoader.add_constructor("tag:yaml.org,2002:int", _StrictLoader.construct_clear_int)
+StrictLoader.add_constructor("tag:yaml.org,2002:int", StrictLoader.construct_clear_int)
 
 
 def _children(node: yaml.Node) -> list[yaml.Node]:

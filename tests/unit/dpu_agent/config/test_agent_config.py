@@ -83,7 +83,6 @@ def test_every_setting_is_documented() -> None:
         ({"tenants": {"a": {"share": 0.5, "nvme_policy": "x"}}}, "tenants.a.nvme_policy"),
         ({"tenants": {"a": {"part": 0.5}}}, "tenants.a.part"),
         ({"tenants": {"a": 0.5}}, "tenants.a"),
-        ({"tenants": {"a.share": 0.5}}, "tenants.a.share"),
         ({"tenants": {7: {"share": 0.5}}}, "tenants.7"),
         ({"tenants": {"other": {"share": 0.5}}}, "tenants.other"),
         ({"tenants": {"a\n": {"share": 0.5}}}, "tenants.a"),

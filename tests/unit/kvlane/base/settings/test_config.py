@@ -15,6 +15,7 @@ from kvlane.base.settings.config import (
     BYTES,
     load_file,
     load_mapping,
+    load_text,
     parse_endpoint,
     render,
     setting,
@@ -67,6 +68,34 @@ def test_nothing_configured_gives_the_defaults() -> None:
 
 def test_sections_left_empty_give_the_defaults() -> None:
     assert load_mapping(Node, {"pool": None, "options": None}) == Node()
+
+
+@pytest.mark.parametrize(
+    ("text", "meant"),
+    [
+        ("pool.slots: 3\npool: {size_bytes: 64}", {"pool": {"slots": 3, "size_bytes": 64}}),
+        ("pool:\npool.slots: 3", {"pool": {"slots": 3}}),
+        ("spares.a.1.slots: 3", {"spares": {"a.1": {"slots": 3}}}),
+        ("spares: {a.slots: 3, b.slots: {}}", {"spares": {"a": {"slots": 3}, "b.slots": {}}}),
+        ("options.a.b: {c.d: 1}", {"options": {"a.b": {"c.d": 1}}}),
+        ("listen: [::]:7 # all", {"listen": "[::]:7"}),
+        (
+            "options: {a: [[::1]:7, b], c: [::]:7}",
+            {"options": {"a": ["[::1]:7", "b"], "c": "[::]:7"}},
+        ),
+    ],
+)
+def test_dotted_names_and_ipv6_endpoints_are_taken(text: str, meant: dict[str, object]) -> None:
+    assert load_text(Node, text, "node.yaml") == load_mapping(Node, meant)
+
+
+def test_a_setting_in_two_forms_is_refused_with_both() -> None:
+    assert refusal({"pool": {"slots": 3}, "pool.slots": 3}) == (
+        "node.yaml: pool.slots is given twice, as `pool: {slots: ...}` and as `pool.slots: ...`; "
+        "remove one"
+    )
+    assert "given twice" in refusal({"spares.a.slots": 3, "spares": {"a.slots": 4}})
+    assert "given twice" in refusal({"pool": 7, "pool.slots": 3})
 
 
 def test_every_kind_of_value_is_taken() -> None:
