@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from functools import wraps
 from pathlib import Path
@@ -16,9 +15,9 @@ from kvlane.errors import ConfigError
 from kvlane.limits import DEFAULT_CONTROL_PORT
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.agent_file import AgentFile
+from kvlane_tools.command_line.overrides import Command, Flags
 
 DEFAULT_TARGET = f"127.0.0.1:{DEFAULT_CONTROL_PORT}"
-Command = Callable[..., None]
 
 _OWN_ADDRESS = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 """The loopback address for each wildcard address."""
@@ -46,11 +45,12 @@ class NamedAgent:
     path: Path | None
     """The file of ``--config``."""
     tls_directory: str
+    flags: Flags | None = None
 
     @property
     def file(self) -> AgentFile:
         """The agent's settings, which the environment may give."""
-        return AgentFile.of(self.path)
+        return AgentFile.of(self.path, self.flags)
 
     def access(self) -> tuple[str, str]:
         """Return the address and the TLS directory; the file gives those that no option does."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
@@ -14,13 +13,11 @@ import click
 from dpu_agent.base.descriptors import LACKS, WITHOUT_DESCRIPTORS
 from dpu_agent.config import AgentConfig
 from dpu_agent.runtime.service_manager import ServiceManager
-from host_driver.short_names import SHORT_NAMES
-from kvlane.base.settings.config import load_mapping
 from kvlane.errors import CapacityError, ConfigError, StorageError, VerbsError
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.agent_file import AgentFile
 from kvlane_tools.command_line.launch import Launch, launch_options
-from kvlane_tools.command_line.overrides import add_settings, put_setting, trust_option, trusting
+from kvlane_tools.command_line.overrides import Flags, setting_flags
 
 if TYPE_CHECKING:
     from dpu_agent.runtime.process import Ready
@@ -85,17 +82,7 @@ def _log_to_stderr() -> None:
 
 @click.command()
 @options.config
-@click.option("--listen", help="host:port of the control plane; overrides control.listen.")
-@trust_option
-@click.option("--capacity", help="Memory for blocks, as 8GiB; overrides store.capacity_bytes.")
-@click.option("--block-bytes", help="Length of the longest block; overrides store.block_bytes.")
-@click.option(
-    "--set",
-    "settings",
-    multiple=True,
-    metavar="SECTION.NAME=VALUE",
-    help="Override a setting of the file.",
-)
+@setting_flags
 @click.option("--warm", is_flag=True, help="Compile the agent's kernels and exit.")
 @click.option("--notify-socket", envvar="NOTIFY_SOCKET", default="", hidden=True)
 @click.option("--started-pid", envvar="SYSTEMD_EXEC_PID", type=int, hidden=True)
@@ -103,16 +90,13 @@ def _log_to_stderr() -> None:
 def agent(
     launch: Launch,
     path: Path | None,
-    listen: str | None,
-    networks: tuple[str, ...],
-    settings: tuple[str, ...],
+    flags: Flags,
     warm: bool,
     notify_socket: str,
     started_pid: int | None,
-    **sizes: str | None,
 ) -> None:
     """Serve a block store over shared memory, RDMA and TCP. SIGHUP reloads --config."""
-    file, had_settings = AgentFile.of(path), False
+    file, had_settings = AgentFile.of(path, flags), False
 
     def config() -> AgentConfig:
         nonlocal had_settings
@@ -120,15 +104,7 @@ def agent(
         if had_settings and not mapping:  # an editor may be writing it
             raise ConfigError(f"{file.path} is empty now; write it whole, and reload again")
         had_settings = bool(mapping)
-        mapping = file.overridden(mapping)
-        for name, size in sizes.items():
-            if size is not None:
-                put_setting(mapping, SHORT_NAMES[name], size)
-        add_settings(mapping, settings)
-        loaded = trusting(load_mapping(AgentConfig, mapping, file.origin or "--set"), networks)
-        if listen is None:
-            return loaded
-        return replace(loaded, control=replace(loaded.control, listen=listen))
+        return file.load(mapping)
 
     if warm:
         warm_command(config)

@@ -10,6 +10,7 @@ from kvlane.base.settings.config import load_mapping, render
 from kvlane.transport.verbs.backends import options_type
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.agent_file import AgentFile
+from kvlane_tools.command_line.overrides import Flags, setting_flags
 
 
 @click.group()
@@ -19,13 +20,14 @@ def config() -> None:
 
 @config.command()
 @options.config
-def show(path: Path | None) -> None:
+@setting_flags
+def show(path: Path | None, flags: Flags) -> None:
     """Print the effective settings as YAML, each under its documentation.
 
     The NIC's options are included and checked. The output is a valid configuration file, in
     which the defaults are comments.
     """
-    file = AgentFile.of(path)
+    file = AgentFile.of(path, flags)
     effective = file.load()
     device = effective.device
     where = f"{file.origin or 'defaults'}: device.options"

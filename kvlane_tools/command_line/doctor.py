@@ -6,7 +6,7 @@ import json
 import sys
 from collections.abc import Sequence
 from contextlib import closing
-from dataclasses import asdict
+from dataclasses import asdict, replace
 
 import click
 from rich.table import Table
@@ -19,6 +19,7 @@ from kvlane.transport.verbs.backends import options_type
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import NamedAgent, local_address, names_agent
 from kvlane_tools.command_line.agent_file import AgentFile
+from kvlane_tools.command_line.overrides import Flags, setting_flags
 from kvlane_tools.diagnosis.checkup import examine
 from kvlane_tools.diagnosis.findings import NOTE, OK, PROBLEM, WARNING, ExaminedMachine, Finding
 from kvlane_tools.report.terminal import cell, terminal_text
@@ -29,6 +30,7 @@ _ANSWER_MS = 3000
 
 @click.command()
 @names_agent
+@setting_flags
 @click.option(
     "--namespace",
     default="kvlane-doctor",
@@ -36,14 +38,15 @@ _ANSWER_MS = 3000
     help="The namespace of the trials with TARGET. Under a policy, write TENANT/doctor.",
 )
 @options.as_json
-def doctor(agent: NamedAgent, namespace: str, as_json: bool) -> None:
-    """Check this machine for an agent with the settings of --config, or the defaults.
+def doctor(agent: NamedAgent, flags: Flags, namespace: str, as_json: bool) -> None:
+    """Check this machine for an agent with these settings, as `kvlane agent` takes them.
 
     With a TARGET, try each transport from this host to that agent instead. No block is stored.
     RDMA takes the pkey_index and service_level of --config.
 
     The exit code is 1 if a finding is a problem. Limits are those of this shell.
     """
+    agent = replace(agent, flags=flags)
     if agent.target is not None:
         from kvlane_tools.diagnosis.transports import check_transports  # it imports the driver
 

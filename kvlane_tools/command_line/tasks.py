@@ -18,7 +18,7 @@ from kvlane.base.settings.config import parse_bytes
 from kvlane.base.text.plain_text import plain_text
 from kvlane.control.v1.durability_pb2 import TaskOutcome
 from kvlane.errors import ConfigError
-from kvlane_tools.command_line.access import Command
+from kvlane_tools.command_line.overrides import Command
 from kvlane_tools.report.terminal import cell, terminal_text
 
 _LINE_EVERY_S = 5

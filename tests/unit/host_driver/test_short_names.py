@@ -8,6 +8,7 @@ import pickle
 from collections.abc import Iterator
 from dataclasses import asdict, fields, is_dataclass
 from typing import Any
+from unittest.mock import DEFAULT, patch
 from urllib.parse import urlencode
 
 import pytest
@@ -20,7 +21,7 @@ from host_driver.short_names import NIC_SECTION, PRIVATE_PRESET, SHORT_NAMES
 from kvlane.base.settings.agent_settings import POLICY_NAMES, SharedNicOptions
 from kvlane.base.settings.config import Setting, declaration, load_mapping, load_text
 from kvlane.errors import AgentUnreachableError, ConfigError
-from kvlane_tools.command_line.emulate import config_of, emulate
+from kvlane_tools.command_line.emulate import emulate
 
 PRIVATE = {**PRIVATE_PRESET, "control.listen": "127.0.0.1:0"}
 KEYS = {"offload.master_key_file": "master", "offload.key_directory": "keys"}
@@ -98,7 +99,12 @@ def from_file(settings: dict[str, Any]) -> dict[str, Any]:
 
 
 def from_flags(*arguments: str) -> dict[str, Any]:
-    return values_of(config_of(emulate.make_context("emulate", list(arguments)).params))
+    with patch.multiple(
+        emulate.callback.__module__, run_command=DEFAULT, _preferring_udp=DEFAULT
+    ) as mocks:
+        emulate.main(arguments, standalone_mode=False)
+        mocks["run_command"].call_args.args[0]()
+    return values_of(*mocks["_preferring_udp"].call_args.args)
 
 
 def from_target(settings: dict[str, Any]) -> dict[str, Any]:

@@ -217,7 +217,9 @@ class NvmeConfig:
     )
 
     def validate(self) -> None:
-        """Raise ``ConfigError`` for an unsupported element size."""
+        """Raise ``ConfigError`` for an unsupported element size, or a capacity without a unit."""
+        if self.directories and not self.segment_bytes:
+            StoreConfig().require_one_block("capacity_bytes", self.capacity_bytes)
         if self.element_bytes not in (1, 2, 4):
             raise ConfigError(f"element_bytes ({self.element_bytes}) must be 1, 2 or 4")
 

@@ -6,7 +6,8 @@ import pytest
 from click.testing import CliRunner
 
 from kvlane.errors import ConfigError
-from kvlane_tools.command_line.emulate import add_settings, emulate
+from kvlane_tools.command_line.emulate import emulate
+from kvlane_tools.command_line.overrides import add_settings
 
 
 def test_values_are_yaml() -> None:
@@ -38,7 +39,7 @@ def test_what_is_no_yaml_is_said() -> None:
         ("store.colour=red", "store.colour is an unknown key"),
         ("shop.policy=lru", "shop is an unknown key"),
         ("store.policy=none", "store.policy: 'none' is unknown"),
-        ("tenants.a.share=0.5", "tenants.a.share: 0.5 is not a mapping of settings"),
+        ("tenants.a.shar=0.5", "the nearest known one is tenants.a.share"),
         ("tenants.a={share: 2}", "tenants.a.share: 2.0 is out of range"),
     ],
 )
