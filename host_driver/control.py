@@ -402,7 +402,7 @@ def reach_agent(
         try:
             return _with_capabilities(control)
         except AgentUnreachableError as error:
-            if not _NAME_MISMATCH.search(str(error)):
+            if not _NAME_MISMATCH.search(str(error.__cause__)):
                 raise
         control = ControlClient(address, timeout_ms, tls_directory, name)
     return _with_capabilities(control)

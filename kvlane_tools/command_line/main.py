@@ -30,7 +30,7 @@ GROUPS = {
         "bench": "Measure a tier's gains, and this machine's ceilings.",
     },
     "Run an agent": {
-        "agent": "Run the agent, the daemon on the DPU.",
+        "agent": "Run the cache server, on any machine or a DPU.",
         "config": "Show the agent's settings with their documentation.",
         "doctor": "Check this machine, and say how to mend it.",
         "compile": "Compile all kernels now, for an image or CI.",
@@ -54,7 +54,7 @@ GROUPS = {
         "audit": "Make the key of an audit log, and check a log.",
     },
     "Emulate hardware": {
-        "emulate": "Run an agent on an emulated SmartNIC.",
+        "emulate": "Run an agent that prefers an emulated RDMA NIC.",
         "run": "Run an RDMA program on emulated devices.",
         "fabric": "Emulate switches with PFC and ECN, simulated or live.",
     },
@@ -68,10 +68,6 @@ class FailedCommandError(click.ClickException):
     """One line on stderr instead of a traceback."""
 
     exit_code = EXIT_ERROR
-
-    def show(self, file: Any = None) -> None:
-        """Print the error."""
-        click.echo(f"error: {self.message}", file=file, err=True)
 
 
 class KvlaneGroup(click.Group):
@@ -137,21 +133,19 @@ def _escape_unencodable() -> None:
 @click.option("--debug", is_flag=True, help="Show the traceback of an error.")
 @click.version_option(package_name="kvlane", prog_name="kvlane")
 def main(debug: bool) -> None:
-    """Keep the KV cache of LLM inference behind a DPU, a real or an emulated one.
+    """Keep the KV cache of LLM inference in a server, the agent, which engines share.
 
-    A host pushes lookups and blocks to an agent on the DPU: blocks go over shared memory, RDMA
-    or TCP, control over gRPC. Without a DPU everything runs with no special hardware, no kernel
-    module and no root.
+    Blocks go over shared memory, TCP or RDMA. An agent needs no DPU, kernel module or root.
 
     \b
-    See it work on this machine, against a private emulated agent:
-      kvlane replay --requests 200
-
-    \b
-    Run an emulated agent, and use it from another terminal:
-      kvlane emulate
+    Run an agent, and use it from another terminal:
+      kvlane agent --capacity 1GiB
       kvlane status
       kvlane replay --target 127.0.0.1:50057
+
+    \b
+    Or see it work in one command, against a private agent:
+      kvlane replay --requests 200
 
     Every command explains its options: kvlane COMMAND --help.
     """

@@ -102,7 +102,7 @@ def _wait_for(words: Sequence[str], environment: Mapping[str, str]) -> int:
         )
     except OSError as error:
         cause = f"{plain_text(words[0])} cannot be started: {error.strerror}"
-        click.echo(f"error: {cause}; name an installed program or an executable file", err=True)
+        click.echo(f"Error: {cause}; name an installed program or an executable file", err=True)
         return _NOT_FOUND if isinstance(error, FileNotFoundError) else _NOT_EXECUTABLE
     children.append(child)
     handled = [each for each in _PASSED_ON if signal.getsignal(each) is pass_on]

@@ -38,10 +38,24 @@ Metadata = tuple[tuple[str, str | bytes], ...]
 """Trailing metadata; values of keys in ``-bin`` are bytes."""
 
 _CLASSES = {cls.__name__: cls for cls in GRPC_STATUS}
-_HANDSHAKE_FAILURE = re.compile(
-    r"failed to connect.*(ssl|tls|verif|peer name|closed|reset|broken pipe|end of tcp)",
-    re.IGNORECASE,
+_START = "Start one with `kvlane agent`, and check the address"
+_CHECK_TLS = (
+    "If one runs there, check that both ends have a TLS directory of one authority or neither has, "
+    "and that the agent's certificate names this address"
 )
+_UNREACHABLE = (
+    (r"connection refused", "the connection is refused", _START),
+    (r"errors resolving|resolution failed", "the name cannot be resolved", "Check its spelling"),
+    (r"peer name|hostname verif", "the certificate is for another name", _CHECK_TLS),
+    (r"certificate.verify", "the certificate is not trusted", _CHECK_TLS),
+    (r"failed to connect.*\b(ssl|tls)", "the TLS handshake has failed", _CHECK_TLS),
+    (r"failed to connect.*(closed|reset|broken pipe|end of tcp)", "the peer hangs up", _CHECK_TLS),
+    (r"closed|reset|broken pipe|end of tcp|cancelling|goaway", "the connection is lost", _START),
+    (r"no route|unreachable", "no route leads there", "Check the address and the network"),
+    (r"timed out|timeout", "the peer is silent", "Check the address and the firewalls"),
+    (r"http/?1|http2|parsing", "the peer speaks another protocol", "Check the port"),
+)
+"""A pattern of gRPC's text, the cause and the remedy. The first that fits counts."""
 _MISMATCH_FIELDS = ("name", "field", "stored", "offered")
 
 _CLASS_BY_STATUS: dict[grpc.StatusCode, type[KvlaneError]] = {
@@ -88,19 +102,13 @@ def error_of(failure: grpc.RpcError, target: str, timeout_ms: int) -> KvlaneErro
     if isinstance(named, str) and named in _CLASSES:
         return _CLASSES[named](text)
     if named is None and code is grpc.StatusCode.UNAVAILABLE:
-        if _HANDSHAKE_FAILURE.search(text):
-            return AgentUnreachableError(
-                f"no kvlane agent answers at {target} ({text}). If one runs there, check that both "
-                f"ends have a TLS directory of one authority or neither has, and that the agent's "
-                f"certificate names this address."
-            )
-        return AgentUnreachableError(
-            f"no kvlane agent answers at {target} ({text}). Start one with `kvlane agent`, "
-            f"and check the address."
-        )
+        # Of an unknown text, the end is the system's reason.
+        fitting = (words for pattern, *words in _UNREACHABLE if re.search(pattern, text, re.I))
+        cause, remedy = next(fitting, (text.rpartition(": ")[2], _START))
+        return AgentUnreachableError(f"no kvlane agent answers at {target} ({cause}). {remedy}.")
     if named is None and code is grpc.StatusCode.DEADLINE_EXCEEDED:
         return DeadlineError(
-            f"the agent at {target} did not answer within {timeout_ms} ms ({text}). Check that "
+            f"the agent at {target} did not answer within {timeout_ms} ms. Check that "
             f"the address is reachable, or allow more time."
         )
     return _CLASS_BY_STATUS.get(code, KvlaneError)(

@@ -132,6 +132,23 @@ def test_unavailable_without_a_class_says_how_to_start_an_agent() -> None:
         assert part in str(error)
 
 
+@pytest.mark.parametrize(
+    ("last_error", "cause"),
+    [
+        ("Failed to connect to remote host: Connection refused", "the connection is refused"),
+        ("Socket closed", "the peer hangs up"),
+        ("Ssl handshake failed: CERTIFICATE_VERIFY_FAILED", "the certificate is not trusted"),
+        ("Peer name a is not in peer certificate", "the certificate is for another name"),
+        ("connect failed: Network is unreachable", "no route leads there"),
+        ("socket: Too many open files", "Too many open files"),
+    ],
+)
+def test_a_failed_connection_is_told_without_grpcs_text(last_error: str, cause: str) -> None:
+    text = f"failed to connect to all addresses; last error: UNKNOWN: ipv4:{TARGET}: {last_error}"
+    error = error_of(Failure(grpc.StatusCode.UNAVAILABLE, text, None), TARGET, 100)
+    assert str(error).startswith(f"no kvlane agent answers at {TARGET} ({cause}). ")
+
+
 def test_draining_agent_is_not_an_unreachable_one() -> None:
     assert type(there_and_back(DrainingError("draining"))) is DrainingError
 

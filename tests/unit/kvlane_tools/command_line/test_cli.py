@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
@@ -54,7 +55,7 @@ def test_help_says_what_there_is() -> None:
     for title, group in GROUPS.items():
         lines = "".join(f"  {name:14}  {summary}\n" for name, summary in group.items())
         assert f"\n{title}:\n{lines}" in result.stdout
-    assert "kvlane replay --requests 200" in result.stdout
+    assert re.findall(r"^ +kvlane (\w+)", result.stdout, re.M)[0] == "agent"
 
 
 def test_help_imports_no_subcommand() -> None:
@@ -78,6 +79,13 @@ def test_every_subcommand_can_be_imported_and_explains_itself(name: str) -> None
     assert result.stdout.startswith(f"Usage: kvlane {name} ")
 
 
+@pytest.mark.parametrize(("line", "word"), [("ag", "agent"), ("agent --nvme-c", "--nvme-capacity")])
+def test_a_shell_completes_commands_and_flags(line: str, word: str) -> None:
+    asked = {"COMP_WORDS": f"kvlane {line}", "COMP_CWORD": str(len(line.split()))}
+    done = CliRunner().invoke(main, env={"_KVLANE_COMPLETE": "bash_complete", **asked})
+    assert done.stdout == f"plain,{word}\n"
+
+
 def test_an_unknown_subcommand_is_a_usage_error() -> None:
     result = kvlane("rplay")
     assert result.exit_code == 2
@@ -96,14 +104,14 @@ def test_version() -> None:
 def test_an_error_is_one_line_on_stderr_and_exit_code_2() -> None:
     result = kvlane("fail")
     assert result.exit_code == 2
-    assert result.stderr == "error: the cable was pulled\n"
+    assert result.stderr == "Error: the cable was pulled\n"
     assert result.stdout == ""
 
 
 @pytest.mark.usefixtures("broken")
 def test_a_users_text_in_an_error_stays_text() -> None:
     result = kvlane("hostile")
-    assert result.stderr == "error: no model a\\x1b[2J\\u202eb [/x] 模\n"
+    assert result.stderr == "Error: no model a\\x1b[2J\\u202eb [/x] 模\n"
 
 
 def test_a_users_text_in_a_wrong_command_line_stays_text() -> None:
@@ -125,7 +133,7 @@ def test_debug_shows_where_an_error_came_from() -> None:
     result = kvlane("--debug", "fail")
     assert result.exit_code == 2
     assert "Traceback (most recent call last)" in result.stderr
-    assert result.stderr.endswith("error: the cable was pulled\n")
+    assert result.stderr.endswith("Error: the cable was pulled\n")
 
 
 @pytest.mark.usefixtures("broken")
@@ -167,7 +175,7 @@ def test_config_show_names_what_is_wrong_in_a_file(tmp_path: Path) -> None:
     path.write_text("store:\n  capacity: 1GiB\n")
     result = kvlane("config", "show", "--config", str(path))
     assert result.exit_code == 2
-    assert f"error: {path}: store.capacity is an unknown key" in result.stderr
+    assert f"Error: {path}: store.capacity is an unknown key" in result.stderr
 
 
 def test_config_show_documents_the_settings_of_the_nic(tmp_path: Path) -> None:
@@ -196,7 +204,7 @@ def test_config_show_refuses_what_the_nic_would_refuse(
     path.write_text(f"device:\n  options:\n    {options}\n")
     result = kvlane("config", "show", "--config", str(path))
     assert (result.exit_code, result.stdout) == (2, "")
-    assert f"error: {path}: " in result.stderr
+    assert f"Error: {path}: " in result.stderr
     assert says in result.stderr
 
 
@@ -253,7 +261,7 @@ def test_status_takes_a_target_or_a_configuration(tmp_path: Path) -> None:
 def test_what_cannot_be_done_is_said_in_one_line(args: list[str], says: str) -> None:
     result = kvlane(*args)
     assert result.exit_code == 2
-    assert result.stderr.startswith("error: ")
+    assert result.stderr.startswith("Error: ")
     assert says in result.stderr
     assert result.stderr.count("\n") == 1
 
@@ -261,7 +269,7 @@ def test_what_cannot_be_done_is_said_in_one_line(args: list[str], says: str) -> 
 def test_status_of_an_agent_that_is_not_there_is_one_line() -> None:
     result = kvlane("status", "127.0.0.1:1")
     assert result.exit_code == 2
-    assert result.stderr.startswith("error: ")
+    assert result.stderr.startswith("Error: ")
     assert "127.0.0.1:1" in result.stderr
 
 
