@@ -3,17 +3,29 @@
 from __future__ import annotations
 
 import re
+import shlex
+import traceback
+from dataclasses import fields
 from pathlib import Path
 
+import click
 import pytest
 
-from kvlane_tools.command_line.main import SUBCOMMANDS
+from dpu_agent.config import AgentConfig
+from kvlane.base.settings.config import load_text
+from kvlane.errors import ConfigError
+from kvlane_tools.command_line.agent_file import AgentFile
+from kvlane_tools.command_line.main import SUBCOMMANDS, main
+from kvlane_tools.command_line.overrides import AGENT_FLAGS, Flags
+from kvlane_tools.command_line.virtual_run import virtual_replay
 from tests.support import documents
 from tests.support.repository import ROOT, listed_files, relative
 
 DOCUMENTS = [path for path in listed_files() if path.suffix == ".md"]
 DOCS = ROOT / "docs"
 INTERNALS = DOCS / "internals"
+MANUAL = [ROOT / "README.md", *sorted([*DOCS.glob("*.md"), *DOCS.glob("reference/*.md")])]
+PACKAGES = "kvlane", "kvlane_tools", "host_driver", "dpu_agent", "emulator"
 TARGETS = re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.M)
 
 
@@ -24,6 +36,57 @@ def test_document(path: Path) -> None:
     assert documents.wrong_titles(text) == []
     assert documents.unknown_targets(text, TARGETS) == []
     assert documents.unknown_commands(text, SUBCOMMANDS) == []
+
+
+def refused_parts(text: str) -> list[str]:
+    """The settings, command lines and imports of a page that do not work as they are printed."""
+    refused = documents.failed_imports(text, PACKAGES)
+    for each in documents.printed_settings(text, [field.name for field in fields(AgentConfig)]):
+        try:
+            load_text(AgentConfig, each, each)
+        except ConfigError as error:
+            frames = traceback.extract_tb((error.__cause__ or error).__traceback__)
+            # A line in prose may need the settings that the page gives elsewhere.
+            if "\n" in each or "validate" not in (frame.name for frame in frames):
+                refused.append(str(error))
+    lines = [*documents.printed_commands(text)]
+    lines += [
+        ["agent", *shlex.split(each)] for each in re.findall(r"`(--set '?[a-z]+\.[^`]+=.*?)`", text)
+    ]
+    for words in lines:
+        try:
+            if "--virtual" in words:  # a command of its own
+                documents.parse_command(virtual_replay, [w for w in words[1:] if w != "--virtual"])
+                continue
+            values = documents.parse_command(main, words)
+            if words[0] in ("agent", "emulate", "doctor", "config"):
+                short = {name: values[name] for name in AGENT_FLAGS if name in values}
+                listed = (values.get(name, ()) for name in ("settings", "networks"))
+                AgentFile(flags=Flags(short, *listed)).load()
+        except (click.UsageError, ConfigError) as error:
+            refused.append(f"kvlane {' '.join(words)}: {error}")
+    return refused
+
+
+@pytest.mark.parametrize("path", MANUAL, ids=relative)
+def test_what_the_manual_prints_is_accepted(path: Path) -> None:
+    assert refused_parts(path.read_text()) == []
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "`nvme.compression: zip`",
+        "```yaml\n# agent.yaml\nstore:\n  size: 1\n```",
+        "`--set tenants.a.share=2`",
+        "```sh\nkvlane agent \\\n  --capacity 4  # small\n```",
+        "`kvlane backup list --colour`",
+        "`kvlane backup fly`",
+        "```python\nfrom host_driver import Step, Stride\n```",
+    ],
+)
+def test_control_what_is_printed(text: str) -> None:
+    assert len(refused_parts(text)) == 1
 
 
 def test_each_claim_of_security_names_a_test_that_exists() -> None:

@@ -2,9 +2,16 @@
 
 from __future__ import annotations
 
+import ast
 import re
-from collections.abc import Collection
+import shlex
+from collections.abc import Collection, Iterator
+from itertools import takewhile
 from pathlib import Path
+from pkgutil import resolve_name
+from textwrap import dedent
+
+import click
 
 _FENCE = re.compile(r"^(```|~~~).*?^\1[ \t]*$", re.M | re.S)
 _CODE = re.compile(r"`([^`\n]*)`")
@@ -80,3 +87,58 @@ def unknown_commands(text: str, commands: Collection[str]) -> list[str]:
     return sorted(
         {f"kvlane {name}" for name in _COMMAND.findall(code(text)) if name not in commands}
     )
+
+
+def printed_settings(text: str, sections: Collection[str]) -> list[str]:
+    """YAML in blocks or between backticks that begins with one of these sections."""
+    blocks = [dedent(each) for each in re.findall(r"```yaml\n(.*?) *```", text, re.S)]
+    start = re.compile(rf"(#.*\n)*({'|'.join(sections)})(\.[\w.]+)?:\s+\S")
+    return [each for each in blocks + _CODE.findall(_FENCE.sub("", text)) if start.match(each)]
+
+
+def printed_commands(text: str) -> Iterator[list[str]]:
+    """The words after ``kvlane`` in each command line, but not in usage lines."""
+    lines = code(text).replace("\\\n", " ")
+    for line in re.findall(r"(?:^ *|bin/|-- |\$\(|sudo |&& |\| )kvlane ([a-z].*)", lines, re.M):
+        if not re.search(r" \[[-A-Z]|[A-Z]\.\.\.|SECTION", line):
+            words = shlex.shlex(line, posix=True, punctuation_chars="|&<>);")
+            words.whitespace_split = True
+            yield list(takewhile(lambda word: not re.fullmatch(r"[|&<>);]+", word), words))
+
+
+def parse_command(command: click.Command, words: list[str]) -> dict[str, object]:
+    """Return the values by name as typed, or raise ``click.UsageError``. Prose may omit some."""
+    context = click.Context(command, **command.context_settings)
+    try:
+        values, rest, _ = command.make_parser(context).parse_args(list(words))
+    except click.BadOptionUsage as error:
+        if error.option_name != words[-1]:
+            raise
+        return parse_command(command, words[:-1])
+    if not rest:
+        return values
+    if isinstance(command, click.Group) and (below := command.get_command(context, rest[0])):
+        return parse_command(below, rest[1:])
+    raise click.UsageError(f"{rest[0]} is unexpected")
+
+
+def failed_imports(text: str, packages: Collection[str]) -> list[str]:
+    """Names of these packages that code imports, and that do not exist."""
+    failed = []
+    pattern = rf"^ *((?:from|import) (?:{'|'.join(packages)})\b(?:[^(\n;]*\([^)]*\)|[^\n;]*))"
+    for line in re.findall(pattern, code(text), re.M):
+        (node,) = ast.parse(line).body
+        assert isinstance(node, ast.Import | ast.ImportFrom)
+        for alias in node.names:
+            name = (
+                f"{node.module}:{alias.name}"
+                if isinstance(node, ast.ImportFrom)
+                else f"{alias.name}:"
+            )
+            try:
+                resolve_name(name)
+            except ModuleNotFoundError as error:  # an engine need not be installed
+                failed += [name] * (str(error.name).partition(".")[0] in packages)
+            except AttributeError:
+                failed.append(name)
+    return failed
