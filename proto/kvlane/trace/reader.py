@@ -253,9 +253,9 @@ class TraceReader:
             self._last_stated_ms = self._times.milliseconds(time)
             return self._last_stated_ms
         delay = record.get(DELAY)
-        if delay not in _MISSING and session is None:
-            raise ValueError("a delay needs a session_id to identify the previous request")
         if delay not in _MISSING:
+            if session is None:
+                raise ValueError("a delay needs a session_id to identify the previous request")
             return self._sessions.time_after_ms(session, self._times.duration_ms(delay))
         if self._has_times and not self._blocks_suffice and session is None:
             raise ValueError("field 'timestamp' is missing, but earlier lines have it")
