@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from functools import reduce, wraps
+from functools import wraps
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -47,7 +47,7 @@ class Flags:
 
     def behind(self, error: str) -> str | None:
         """Return the flag that has given the setting with which an error's text begins."""
-        given = [(_PATHS[name], _flag_of(name)) for name in self.short]
+        given: list[tuple[str, str]] = [(_PATHS[name], _flag_of(name)) for name in self.short]
         given += [(text.partition("=")[0], "--set") for text in self.settings]
         for path, flag in reversed(given):
             if re.match(rf"{re.escape(path)}\b", error):
@@ -97,8 +97,10 @@ def setting_flags(
         short = {name: value for name in names if (value := others.pop(name)) is not None}
         function(flags=Flags(short, settings, networks), **others)
 
-    options = [_short_option(name, nic) for name in names]
-    return reduce(lambda inner, option: option(inner), reversed(options), command)
+    decorated: Command = command
+    for name in reversed([*names]):
+        decorated = _short_option(name, nic)(decorated)
+    return decorated
 
 
 def trusting(config: AgentConfig, networks: Iterable[str]) -> AgentConfig:
