@@ -17,19 +17,13 @@ from typing import Protocol
 
 from emulator.devices.config import UNLIMITED, FabricConfig
 from emulator.devices.family_findings import FamilyWatch
-from emulator.devices.port import Port
-from emulator.findings.watch import DeviceWatch
+from emulator.devices.port import DeviceIdentity, Port
 from emulator.injection.plan import parse_plan
 from emulator.link.faults import FaultPlan
-from emulator.nic import infiniband
 from emulator.nic.links import RAW
-from emulator.roce.engine import DEFAULT_PKEY
 from emulator.wire.gid import gid_ip
 from emulator.wire.ip_cm import IpAddress
 from kvlane.errors import ConfigError
-
-_GUID_PREFIX = 0x02006B76_6C000000
-"""Locally administered EUI-64; the lowest byte is the index of the device plus one."""
 
 
 class Closable(Protocol):
@@ -39,41 +33,23 @@ class Closable(Protocol):
         """Release the object's resources."""
 
 
-class RdmaDevice:
+class RdmaDevice(DeviceIdentity):
     """An emulated device; ``open`` returns its port."""
 
-    def __init__(self, index: int, config: FabricConfig, watch: DeviceWatch) -> None:
-        self.index = index
-        self.watch = watch
-        self.config = config
-        self.name = f"{config.name_prefix}{index}"
-        self.plan = config.plan_of(self.name, config.faults)
-        self.network = config.network_names()[index]
-        self.pkeys: tuple[int, ...] = infiniband.PKEYS if config.is_infiniband else (DEFAULT_PKEY,)
-        self.guid = _GUID_PREFIX + index + 1
-        """The GUID as a big-endian integer."""
-        self._port: Port | None = None
+    _port: Port | None = None
 
     @property
     def is_present(self) -> bool:
         """False while a fault has removed the device."""
         port = self._port
-        return port is None or port.faults.is_present
-
-    @property
-    def is_in_child(self) -> bool:
-        """Whether a parent may use the device's UDP port and files."""
-        return bool(_left_to_parent) or self.watch.has_joined
-
-    def close_collected(self) -> None:
-        """Close the objects that were garbage-collected under a NIC's lock."""
-        _close_collected()
+        return port is None or port in _left_to_parent or port.faults.is_present
 
     def open(self) -> Port:
         """Return the port, opening it on first use. All contexts of the process share it."""
         with _lock:
-            if self._port is None:
-                self._port = Port(self)
+            if self._port is None or self._port in _left_to_parent:
+                is_in_child = bool(_left_to_parent) or self.watch.has_joined
+                self._port = Port(self, in_child=is_in_child, each_turn=_close_collected)
                 _ports.append(self._port)
                 self._port.start_faults()
             return self._port
@@ -99,14 +75,10 @@ class RdmaDevice:
         """Close the port; contexts that are still open do nothing any more."""
         with _lock:
             port, self._port = self._port, None
-            if port is not None:
-                _ports.remove(port)
-        if port is not None:
-            port.close()
-
-    def after_fork_in_child(self) -> None:
-        """Forget the parent's port, so that ``open`` creates a new one."""
-        self._port = None
+            if port is None or port in _left_to_parent:
+                return
+            _ports.remove(port)
+        port.close()
 
 
 class Fabric:
@@ -180,7 +152,7 @@ def finish_sends() -> None:
         port.finish_sends()
 
 
-def missed_faults(devices: Sequence[RdmaDevice], ports: Sequence[Port]) -> list[str]:
+def missed_faults(devices: Sequence[DeviceIdentity], ports: Sequence[Port]) -> list[str]:
     """Return the devices' planned faults that have happened on none of their open ports."""
     planned = (fault.text for device in devices for fault in device.plan.faults)
     happened = {text for port in ports for text in port.faults.happened}
@@ -229,7 +201,6 @@ def _after_fork_in_child() -> None:
     _collected.clear()
     for port in _ports:
         port.nic.after_fork_in_child()
-        port.device.after_fork_in_child()
     _left_to_parent.extend(_ports)
     _ports.clear()
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -25,6 +25,7 @@ from emulator.devices.event_queue import EventQueue
 from emulator.devices.ipv4_gids import virtual_gid_of
 from emulator.devices.local_program import LocalProgram
 from emulator.engines.nic_engines import NicEngines
+from emulator.findings.watch import DeviceWatch
 from emulator.injection.injector import Injector
 from emulator.nic import infiniband
 from emulator.nic.assembly import NicParts, assemble_nic
@@ -33,7 +34,7 @@ from emulator.nic.links import UDP, LinkPlace, open_link
 from emulator.nic.networks import NetworkMember, NoNeighbourError
 from emulator.nic.softnic import SoftNic
 from emulator.roce.attributes import AddressHandle, QpAttributes, QpMask
-from emulator.roce.engine import AsyncEvent, EngineLimits, RoceEngine
+from emulator.roce.engine import DEFAULT_PKEY, AsyncEvent, EngineLimits, RoceEngine
 from emulator.sanitizer.nic_sanitizer import THIS_PROCESS, HeldSends, MemoryCalls, NicSanitizer
 from emulator.sanitizer.state import Order
 from emulator.wire.frames import Link
@@ -44,14 +45,13 @@ from kvlane.limits import ROCE_V2_UDP_PORT
 from kvlane.transport.verbs.enums import EventType, Mtu, QpState
 from kvlane.transport.verbs.records import RecordArray
 
-if TYPE_CHECKING:
-    from emulator.devices.fabric import RdmaDevice
-
 _log = logging.getLogger(__name__)
 PORT_NUM = 1
 """A device has one port."""
 _IDLE_MS = 1000.0
 """The longest sleep of a port's thread; frames, timers and closing wake it earlier."""
+_GUID_PREFIX = 0x02006B76_6C000000
+"""Locally administered EUI-64; the lowest byte is the index of the device plus one."""
 _TRIES_FOR_A_LID = 64
 _REMEMBERED_WARNINGS = 256
 _STALL_S = 0.1
@@ -75,21 +75,46 @@ _QP_EVENTS = (
 _SRQ_EVENTS = (EventType.SRQ_ERR, EventType.SRQ_LIMIT_REACHED)
 
 
+class DeviceIdentity:
+    """The settings, names and watch of one device."""
+
+    def __init__(self, index: int, config: FabricConfig, watch: DeviceWatch) -> None:
+        self.index = index
+        self.watch = watch
+        self.config = config
+        self.name = f"{config.name_prefix}{index}"
+        self.plan = config.plan_of(self.name, config.faults)
+        self.network = config.network_names()[index]
+        self.pkeys: tuple[int, ...] = infiniband.PKEYS if config.is_infiniband else (DEFAULT_PKEY,)
+        self.guid = _GUID_PREFIX + index + 1
+        """The GUID as a big-endian integer."""
+
+
 class Port:
     """The port of a device in this process: NIC, thread, GIDs and registries of events."""
 
     limits = EngineLimits()
 
-    def __init__(self, device: RdmaDevice, machine: Sequence[Address] = ()) -> None:
-        """``machine`` has the addresses of which the device takes its share."""
-        self.device = device
+    def __init__(
+        self,
+        device: DeviceIdentity,
+        machine: Sequence[Address] = (),
+        *,
+        in_child: bool = False,
+        each_turn: Callable[[], None] = lambda: None,
+    ) -> None:
+        """``machine`` has the addresses of which the device takes its share.
+
+        ``in_child`` leaves the UDP port and the files to a parent. The thread calls ``each_turn``.
+        """
+        self.device, self._each_turn = device, each_turn
         self.siblings: Sequence[Port] = [self]
         """The ports that share those addresses."""
         self.warn_once = lru_cache(_REMEMBERED_WARNINGS)(partial(_log.warning, "%s"))
         """Logs a text unless it was logged lately: a program may repeat it for each queue pair."""
         self.config = device.config
         self._seed = self.config.seed + device.index if self.config.seed else secrets.randbits(64)
-        self.nic, self.mtu = _open_nic(device, self.limits, self._seed)
+        self.nic, self.mtu = _open_nic(device, self.limits, self._seed, in_child=in_child)
         self.faults = Injector(self, device.name, random.Random(f"device faults {self._seed}"))
         self.gids: list[bytes] = list(self.nic.link.gids)
         """The GIDs that packets carry: 16 bytes each."""
@@ -298,7 +323,7 @@ class Port:
     def _drive(self) -> None:
         nic = self.nic
         while not self._stopping:
-            self.device.close_collected()
+            self._each_turn()
             self.program.look_in_time()
             if not nic.progress():
                 nic.wait(_IDLE_MS, -1)
@@ -362,10 +387,11 @@ def _open_link(place: LinkPlace, config: FabricConfig) -> tuple[Link, Mtu]:
     raise ConfigError(f"listen: no free port gives a LID; write one above {infiniband.LID_OFFSET}")
 
 
-def _open_nic(device: RdmaDevice, limits: EngineLimits, seed: int) -> tuple[SoftNic, Mtu]:
+def _open_nic(
+    device: DeviceIdentity, limits: EngineLimits, seed: int, *, in_child: bool
+) -> tuple[SoftNic, Mtu]:
     """The NIC of a device, and the MTU of its port."""
     config, index = device.config, device.index
-    in_child = device.is_in_child
     place = LinkPlace(
         config.link,
         config.interface,

@@ -69,6 +69,8 @@ BANS = (
         r"|dpu_agent/backup/buckets"
         # systemd and XDG name the default state folder in variables.
         r"|dpu_agent/core/generations"
+        # The drop-in obeys libibverbs' variables, and reaches new interpreters by PYTHONPATH.
+        r"|emulator/pyverbs/(_strict|loader)"
         # Kernels link their libraries before any configuration is read.
         r"|proto/kvlane/kernels/native/symbols"
         # Only variables reach a build under pip, its compilers, and the plugins of engines.

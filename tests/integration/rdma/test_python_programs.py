@@ -5,6 +5,7 @@ import multiprocessing
 import os
 import subprocess
 import sys
+import textwrap
 
 import pytest
 
@@ -35,7 +36,9 @@ def run(kind, *words, options=(), cwd=None):
 
 
 def found(kind, steps, folder):
-    done = run(kind, PROGRAM, steps, options=["--summary", folder / "summary.json"])
+    head = "from loopback_program import *\nif __name__ == '__main__':\n"
+    (script := folder / "script.py").write_text(head + textwrap.indent(steps, "    "))
+    done = run(kind, script, options=["--summary", folder / "summary.json"])
     findings = json.loads((folder / "summary.json").read_text())["findings"]
     assert done.returncode == (7 if findings else 0), done.stderr
     assert done.stderr.count(POST) == sum(len(each["places"]) for each in findings)
@@ -50,7 +53,7 @@ def found(kind, steps, folder):
 @pytest.mark.parametrize("kind", ["drop-in", "real"])
 def test_a_finding_names_the_python_lines_of_each_caller(kind, tmp_path):
     steps = "write(races=False)\nwrite(races=True)\nwrite(races=True)"
-    callers = (f"<module> at <string>:{line}" for line in (2, 3))
+    callers = (f"<module> at {tmp_path}/script.py:{line}" for line in (4, 5))
     assert found(kind, steps, tmp_path) == [("changed_buffer", [POST, each]) for each in callers]
 
 

@@ -50,7 +50,3 @@ def in_child(method, *, joins=True):
     if joins:
         child.join()
         assert child.exitcode == 0
-
-
-if __name__ == "__main__":
-    exec(sys.argv[1])

@@ -37,6 +37,7 @@
 {{- define "kvlane.settings" -}}
 {{- $all := dict }}
 {{- range $section, $settings := .Values.config }}
+{{- if contains "." $section }}{{ fail (printf "config has the dotted name %s; write it as a section" $section) }}{{ end }}
 {{- if kindIs "map" $settings }}
 {{- range $name, $value := $settings }}
 {{- $_ := set $all (printf "%s.%s" $section $name) $value }}
