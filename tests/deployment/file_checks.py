@@ -248,6 +248,11 @@ def test_a_stateful_set_without_keys_or_prometheus_is_refused(lacking: dict[str,
     assert " is empty; " in helm("template", "kv", values=values, fails=True)
 
 
+def test_a_dotted_name_is_refused_since_the_memory_limit_would_miss_it() -> None:
+    values = {"config": {"store.capacity_bytes": "64GiB"}}
+    assert "write it as a section" in helm("template", "kv", values=values, fails=True)
+
+
 @pytest.mark.parametrize("empty", [[], [""], "", " ", None])
 @pytest.mark.parametrize("kind", [{}, {"hostNetwork": False}, {"statefulSet": A_SET}])
 def test_an_agent_without_tls_or_trusted_networks_is_refused(kind: Any, empty: Any) -> None:
