@@ -300,7 +300,8 @@ class Port:
             time.sleep(_LOOK_EVERY_S)
             before = qps
             qps = engine.qps.table[chosen]  # a copy without the lock, which would stop the NIC
-            if (qps.una_psn != before.una_psn)[sending].any():
+            has_moved = (qps.una_psn != before.una_psn) | (qps.high_psn != before.high_psn)
+            if has_moved[sending].any():
                 moved_s = time.monotonic()
             elif time.monotonic() - moved_s > (_UNSENT_STALL_S if is_patient else _STALL_S):
                 self._has_lost_sends |= bool(is_patient)

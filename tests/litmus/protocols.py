@@ -44,7 +44,7 @@ _GET_KEY = f"{_ACCESS}:_place: key = "
 _SUBMIT, _SUBMITTED = f"{_POST}:submit: page->tail", f"{_BRIDGE}:_has_submissions: _TAIL"
 _OFFER = f"{_HELP}:publish: _TICKET"
 _COUNT = "dpu_agent/data/tiering/_tier_kernels.py:_has_blocks: return"
-_POLLED = f"{_POLL}:take: page->tail"
+_POLLED = f"{_POLL}:take_locked: page->tail"
 
 
 PROTOCOLS = {
@@ -83,11 +83,11 @@ PROTOCOLS = {
     "verbs-completion": Protocol(
         PUBLISHES,
         (USER, f"{_BRIDGE}:_publish_cq: _CQ_TAIL"),
-        (_POLLED, f"{_POLL}:take: cq->current ="),
+        (_POLLED, f"{_POLL}:take_locked: cq->current ="),
     ),
     "verbs-completion-room": Protocol(
         RECYCLES,
-        (f"{_POLL}:take: cq->current =", f"{_POLL}:take: page->head + 1"),
+        (f"{_POLL}:take_locked: cq->current =", f"{_POLL}:take_locked: page->head + 1"),
         (f"{_BRIDGE}:take_requests: _CQ_HEAD", USER),
     ),
     "helper-sleep": Protocol(

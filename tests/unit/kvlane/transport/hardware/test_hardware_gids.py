@@ -79,8 +79,8 @@ def test_the_table_of_the_drop_in_is_read_as_one_of_hardware() -> None:
         device.close()
         with pytest.raises(ConfigError, match="rows 0 to 1, not 200"):
             open_device({"gid_index": 200})
-        with pytest.raises(ConfigError, match="row 5 of kvlane0 port 1 is not a RoCE v2 address"):
-            open_device({"gid_index": 5})
+        with pytest.raises(ConfigError, match="row 1 of kvlane0 port 1 is not a RoCE v2 address"):
+            open_device({"gid_index": 1})
 
 
 def test_a_pyverbs_that_cannot_tell_types_leaves_it_to_the_kernels_files(
