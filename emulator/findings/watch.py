@@ -25,7 +25,8 @@ from kvlane.transport.verbs.enums import WcStatus
 _log = logging.getLogger(__name__)
 _LAST_TRY_TIMEOUTS = 8
 """A try lasts up to four timeouts, and a busy NIC notices its end late."""
-_SPOIL_S = 0.01
+_SPOIL_S = 1.0
+"""The longest wait of a post for its peer's device."""
 LOOK_EVERY_S = 1.0
 STALL_S = 5.0
 """A program's waits are explained after so long without progress."""
@@ -47,6 +48,8 @@ class DeviceWatch:
         self._sanitizers: dict[RoceEngine, NicSanitizer] = {}
         self._spoilers: dict[RoceEngine, Callable[[HeldSends], None]] = {}
         self._callbacks = Callbacks()
+        self._waiting = threading.Lock()
+        """Only one device waits for another, since each holds its own lock meanwhile."""
 
     def add(self, device: str, engine: RoceEngine, faults: Injector) -> None:
         """Watch the transport engine of a device. What its ``faults`` cause is no finding."""
@@ -125,10 +128,12 @@ class DeviceWatch:
         peer, held = self._peer_of(qp), self._sanitizers[engine].held_sends(qp)
         if peer is engine:
             self._sanitizers[engine].spoil_receives(held)
-        elif peer in self._spoilers and held.lengths:  # the peer may be waiting for our lock
+        elif peer in self._spoilers and held.lengths:
             thread = threading.Thread(target=self._spoilers[peer], args=(held,), daemon=True)
             thread.start()
-            thread.join(_SPOIL_S * waits)
+            if waits and self._waiting.acquire(blocking=False):
+                thread.join(_SPOIL_S)
+                self._waiting.release()
 
     def _on_failure(self, engine: RoceEngine, failure: int, qpn: int, code: int, _: int) -> None:
         qp = engine.qps.table[qpn % len(engine.qps.table)]
