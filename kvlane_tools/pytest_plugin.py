@@ -64,23 +64,22 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
 
 
 def _take_findings_of_run() -> str:
-    """Return the new findings of the pyverbs drop-in, or of a ``kvlane run`` around pytest."""
-    if (drop_in := sys.modules.get("emulator.pyverbs.loader")) is not None:
-        return "\n".join(drop_in.take_unseen_findings())
-    if not _RUN_SOCKET:
-        return ""
-    with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as channel:
-        channel.connect(f"\0{_RUN_SOCKET}")
-        channel.send(struct.pack("24sq", b"take_findings", 0))  # see emulator.ibverbs.requests
-        return channel.recv(1 << 16).strip(b"\0").decode(errors="replace")
-    return ""
+    """Return the new findings of the pyverbs drop-in, and of a ``kvlane run`` around pytest."""
+    drop_in = sys.modules.get("emulator.pyverbs.loader")
+    texts = drop_in.take_unseen_findings() if drop_in else []
+    if _RUN_SOCKET:
+        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as channel:
+            channel.connect(f"\0{_RUN_SOCKET}")
+            channel.send(struct.pack("24sq", b"take_findings", 0))  # see emulator.ibverbs.requests
+            texts.append(channel.recv(1 << 16).strip(b"\0").decode(errors="replace"))
+    return "\n".join(filter(None, texts))
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_runtest_call(item: pytest.Item) -> None:
     """Fail a test that has passed so far if its programs have findings."""
     devices = item.stash.get(_DEVICES, None)
-    if devices is not None and (texts := devices.unexpected_findings()):
+    if devices is not None and (texts := devices.server.findings.take_unseen()):
         remedy = "mend them, or name an expected one in the marker rdma_devices(ignore=...)"
         pytest.fail("\n".join([f"the programs have findings; {remedy}", *texts]), pytrace=False)
 

@@ -5,9 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import IntFlag
 
-from emulator.nic.profiles import SOFT_ROCE
-from emulator.roce.engine import EngineLimits
-from emulator.roce.state import MAX_RD_ATOMIC, MAX_SGE
 from kvlane.transport.verbs.enums import QpType, WrOpcode
 
 _O = WrOpcode
@@ -49,8 +46,6 @@ class ibv_device_cap_flags(IntFlag):  # noqa: N801 -- the name in libibverbs
     IBV_DEVICE_MANAGED_FLOW_STEERING = 1 << 29
 
 
-_MAX_WORK_REQUESTS = 16384
-_MAX_CQE = (1 << 16) - 1
 _ADDRESS_SPACE_BYTES = 1 << 47
 _ALL_PAGE_SIZES = 0xFFFFF000
 """4 KiB and every greater power of two: memory is one flat address space."""
@@ -60,7 +55,6 @@ _ACK_DELAY_CODE = 15
 """4.096 us x 2^15: 134 ms, in which a busy host surely schedules the NIC's thread."""
 CLOCK_KHZ = 1_000_000
 _ATOMIC_HCA = 1
-_LIMITS = EngineLimits()
 _Caps = ibv_device_cap_flags
 _CAPS = (
     _Caps.IBV_DEVICE_BAD_PKEY_CNTR
@@ -83,27 +77,27 @@ class DeviceAttributes:
     fw_version: str = "1.0"
     max_mr_size: int = _ADDRESS_SPACE_BYTES
     page_size_cap: int = _ALL_PAGE_SIZES
-    vendor_id: int = SOFT_ROCE.vendor_id
-    vendor_part_id: int = SOFT_ROCE.vendor_part_id
+    vendor_id: int
+    vendor_part_id: int
     hw_ver: int = 1
-    max_qp: int = _LIMITS.max_qps - 2
-    max_qp_wr: int = _MAX_WORK_REQUESTS
+    max_qp: int
+    max_qp_wr: int
     device_cap_flags: int = int(_CAPS)
-    max_sge: int = MAX_SGE
-    max_sge_rd: int = MAX_SGE
-    max_cq: int = _LIMITS.max_cqs
-    max_cqe: int = _MAX_CQE
-    max_mr: int = _LIMITS.max_mrs - 1
+    max_sge: int
+    max_sge_rd: int
+    max_cq: int
+    max_cqe: int
+    max_mr: int
     max_pd: int = _MANY
-    max_qp_rd_atom: int = MAX_RD_ATOMIC
+    max_qp_rd_atom: int
     max_ee_rd_atom: int = 0
-    max_res_rd_atom: int = MAX_RD_ATOMIC * (_LIMITS.max_qps - 2)
-    max_qp_init_rd_atom: int = MAX_RD_ATOMIC
+    max_res_rd_atom: int
+    max_qp_init_rd_atom: int
     max_ee_init_rd_atom: int = 0
     atomic_caps: int = _ATOMIC_HCA
     max_ee: int = 0
     max_rdd: int = 0
-    max_mw: int = _LIMITS.max_mrs - 1
+    max_mw: int
     max_raw_ipv6_qps: int = 0
     max_raw_ethy_qp: int = 0
     max_mcast_grp: int = 0
@@ -111,9 +105,9 @@ class DeviceAttributes:
     max_ah: int = _MANY
     max_fmr: int = 0
     max_map_per_fmr: int = 0
-    max_srq: int = _LIMITS.max_srqs
-    max_srq_wr: int = _MAX_WORK_REQUESTS
-    max_srq_sge: int = MAX_SGE
+    max_srq: int
+    max_srq_wr: int
+    max_srq_sge: int
     max_pkeys: int = 1
     local_ca_ack_delay: int = _ACK_DELAY_CODE
     phys_port_cnt: int = 1

@@ -68,8 +68,8 @@ class RdmaDevice(DeviceIdentity):
         return (ip_address(self.config.endpoint(self.index)[0]),)
 
     def has_address(self, ip: IpAddress) -> bool:
-        """Whether an ID of connection management can bind ``ip`` on this device."""
-        return ip in self.addresses()
+        """Whether an ID can bind ``ip``. All of loopback counts, unless GIDs are addresses."""
+        return ip in self.addresses() or (ip.is_loopback and not self.config.gids_are_addresses)
 
     def close(self) -> None:
         """Close the port; contexts that are still open do nothing any more."""

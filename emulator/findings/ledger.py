@@ -151,10 +151,6 @@ class Findings:
             each.unseen_by.discard(pid)
         return [each.text() for each in places]
 
-    def counts(self) -> list[tuple[str, int]]:
-        """Return each of ``texts`` with the number of its findings so far."""
-        return [(each.text(), each.count) for each in self._shown(of_waits=False)]
-
     def as_mapping(self) -> dict[str, Any]:
         """Return the summary for JSON."""
         by_kind: dict[str, list[_Place]] = {}

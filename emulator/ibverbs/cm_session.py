@@ -38,10 +38,6 @@ class _ServedDevice(RdmaDevice):
         """Return the addresses that the device has taken from the machine."""
         return self._ips
 
-    def has_address(self, ip: IpAddress) -> bool:
-        """Count all of loopback too, unless GIDs are addresses."""
-        return ip in self._ips or (ip.is_loopback and not self.config.gids_are_addresses)
-
 
 class CmSession:
     """The event channels and IDs of a process, by their addresses in that process."""

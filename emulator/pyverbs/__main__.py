@@ -170,6 +170,10 @@ def _execute_and_judge(run: _Run) -> None:
             _end_program()
             exit_code(end.code if isinstance(end.code, int) else 1)
             raise
+    except Exception as error:
+        sys.excepthook(type(error), error, error.__traceback__)
+        _end_program()
+        sys.exit(exit_code(1))
     except BaseException as error:
         exit_code(-signal.SIGINT if isinstance(error, KeyboardInterrupt) else 1)
         raise

@@ -15,9 +15,9 @@ HOLD_NS = 20_000_000
 PROMPT_NS = 100_000
 """A hold that lasts longer spoils its targets, since a card might have written them by then."""
 FIRST_POSTS = 16
-"""So many posts of a line wait until their targets are spoilt."""
+"""A source line's first posts return only when their targets are spoilt. This is their number."""
 FIRST_HOLD_NS = 100_000_000
-"""Their hold lasts longer, until one is in vain: a poster that waits may lose its processor."""
+"""The hold of a first post, until one is in vain. A poster that waits may lose its processor."""
 RELAXED_NS = 5_000_000
 """The body of a WRITE to a region with relaxed ordering comes so long after its end."""
 UNPOLLED_NS = 1_000_000_000

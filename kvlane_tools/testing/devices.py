@@ -112,7 +112,6 @@ class RdmaDevices:
         # The server would compile too, but on an import path where the project may hide us.
         compile_ahead(None, kernel_sets(config))
         self._workspace = workspace
-        self._fetched: list[tuple[str, int]] = []
         self.server = workspace.undo.enter_context(DeviceServer(replace(config, faults="")))
         self._devices = [DeviceUnderTest(port, workspace) for port in self.server.ports]
         workspace.logs.append(self._describe)
@@ -135,13 +134,9 @@ class RdmaDevices:
 
     def findings(self) -> list[dict[str, Any]]:
         """Return each kind of finding so far. Those that a test has fetched do not fail it."""
-        self._fetched = self.server.findings.counts()
+        self.server.findings.take_unseen()
         found: list[dict[str, Any]] = self.server.findings.as_mapping()["findings"]
         return found
-
-    def unexpected_findings(self) -> list[str]:
-        """Return a text for each place with a finding that ``findings`` has not returned."""
-        return [each[0] for each in self.server.findings.counts() if each not in self._fetched]
 
     def _describe(self) -> dict[str, str]:
         for port in self.server.ports:

@@ -17,10 +17,10 @@ LOOPBACK = "127.0.0.1"
 
 
 def ipv4_address(context: Context) -> str:
-    """The first IPv4 GID beyond loopback, whose GIDs only name a socket; else where all listen."""
+    """The first IPv4 address among the GIDs of the port, else where every device listens."""
     for index in range(context.query_port(PORT).gid_tbl_len):
         mapped = ipaddress.IPv6Address(context.query_gid(PORT, index).gid).ipv4_mapped
-        if mapped is not None and not mapped.is_loopback:
+        if mapped is not None:
             return str(mapped)
     return LOOPBACK
 

@@ -1,4 +1,4 @@
-"""What the upstream tests judge: how each subject starts, what must pass and what may skip."""
+"""The subjects of the upstream tests, each with its launcher, its floor and its allowed skips."""
 
 from __future__ import annotations
 

@@ -69,7 +69,7 @@ def refused_parts(text: str) -> list[str]:
 
 
 @pytest.mark.parametrize("path", MANUAL, ids=relative)
-def test_what_the_manual_prints_is_accepted(path: Path) -> None:
+def test_a_pages_settings_commands_and_imports_are_accepted(path: Path) -> None:
     assert refused_parts(path.read_text()) == []
 
 

@@ -1,12 +1,9 @@
-"""What fails on a plain device fails under the sanitizer too, and no correct program does."""
+"""The sanitizer fails each program that a plain device fails, and no correct program."""
 
 import pytest
 
 from tests.support.rdma.races import WRONG_DATA
 from tests.support.rdma.scripted_programs import outcome, program_of, runner
-
-TRIES = 3
-"""A program that loses its processor for a whole hold runs as on a plain device."""
 
 
 @pytest.fixture(scope="module")
@@ -21,8 +18,7 @@ def run(tmp_path_factory):
 def test_no_mistake_is_hidden_and_no_correct_program_is_blamed(run, seeds):
     verdicts = set()
     for seed in seeds:
-        tries = (outcome(run, seed) for _ in range(TRIES))
-        verdicts.add(verdict := next((each for each in tries if each != "hidden"), "hidden"))
+        verdicts.add(verdict := outcome(run, seed))
         assert verdict not in ("hidden", "blamed"), (seed, program_of(seed))
     assert {"correct", "fails in both"} <= verdicts
 

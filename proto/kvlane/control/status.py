@@ -102,7 +102,7 @@ def error_of(failure: grpc.RpcError, target: str, timeout_ms: int) -> KvlaneErro
     if isinstance(named, str) and named in _CLASSES:
         return _CLASSES[named](text)
     if named is None and code is grpc.StatusCode.UNAVAILABLE:
-        # Of an unknown text, the end is the system's reason.
+        # gRPC's text ends with the system's reason, which serves if no pattern fits.
         fitting = (words for pattern, *words in _UNREACHABLE if re.search(pattern, text, re.I))
         cause, remedy = next(fitting, (text.rpartition(": ")[2], _START))
         return AgentUnreachableError(f"no kvlane agent answers at {target} ({cause}). {remedy}.")

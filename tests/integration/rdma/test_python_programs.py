@@ -64,6 +64,24 @@ def test_a_finding_of_an_exit_handler_names_its_line(kind, tmp_path):
     assert frames[0] == POST
 
 
+FINALISER = """
+from loopback_program import CQ, Context
+
+class Last:
+    def __del__(self, CQ=CQ, context=Context(name="kvlane0")):
+        CQ(context, 0)
+
+last = Last()
+"""
+
+
+@SLOW
+def test_a_finding_during_the_interpreters_shutdown_names_its_line():
+    done = run("real", "-c", FINALISER)
+    assert done.returncode == 7
+    assert "\n    __del__ at <string>:6\n" in done.stderr
+
+
 @SLOW
 @pytest.mark.parametrize("races", [False, True])
 @pytest.mark.parametrize("ending", ["keeps=False)", "keeps=True)", "keeps=True); os._exit(0)"])

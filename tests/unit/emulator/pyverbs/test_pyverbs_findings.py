@@ -132,6 +132,15 @@ def test_a_hang_is_explained(ends, monkeypatch):
     wait_until(lambda: "finds no receive" in "".join(findings.texts(of_waits=True)))
 
 
+def test_a_queue_that_was_never_armed_is_explained_without_a_waiting_verb(ends):
+    client, server = ends
+    client.qp.post_send(request(e.IBV_WR_RDMA_WRITE, client, server.mr))
+    wait_until(lambda: client.cq.port.nic._engine.cqs.fill(client.cq.index))
+    client.cq.port.program.explain_waits()
+    (note,) = fabric.current().watch.findings.texts(of_waits=True)
+    assert "their queue is not armed" in note
+
+
 PROGRAM = """
 import os, signal, sys
 from tests.support.rdma.pyverbs_endpoints import connected, poll
@@ -209,6 +218,7 @@ def ending(steps, code, count, printed="", *options, marks=pytest.mark.slow):
         ending("err(); os._exit(-1)", 255, 1),
         ending("err(); atexit.register(os._exit, 0)", 7, 1),
         ending("atexit.register(err)", 7, 1),
+        ending("atexit.register(err); 1 / 0", 1, 1),
         ending("atexit.register(err); sys.exit(3)", 3, 1),
         ending("x = type('X', (), {'__del__': lambda _: err()})(); x.x = x; del x", 7, 1),
         ending("threading.Timer(0.01, err).start()", 7, 1),
