@@ -19,6 +19,7 @@ from kvlane_tools.nvme_host import NvmeHost
 from kvlane_tools.ports import reserved_port
 from tests.support import programs
 from tests.support.rdma.hardware_backend import under_run
+from tests.support.rdma.verbs_backends import CONTRACT_MISTAKES
 from tests.support.rdma.verbs_checks import require_headers
 from tests.support.repository import ROOT
 from tests.support.waiting import wait_until
@@ -118,13 +119,14 @@ def output_of(command, environment):
     return done.stdout
 
 
-def test_the_contract_of_the_verbs_holds(verbs, environment, tmp_path):
+def test_the_contract_of_the_verbs_holds(verbs, tmp_path):
     command = [sys.executable, "-m", "pytest", "-n0", "-q", "-pno:cacheprovider"]
     command += [
         f"--basetemp={tmp_path / 'inner'}",
         "tests/unit/kvlane/transport/verbs/test_verbs_contract.py",
     ]
-    summary = output_of(command, environment | {"KVLANE_TEST_VERBS": verbs}).splitlines()[-1]
+    with under_run(verbs, tmp_path, devices=2, ignore=CONTRACT_MISTAKES) as environment:
+        summary = output_of(command, environment | {"KVLANE_TEST_VERBS": verbs}).splitlines()[-1]
     assert int(summary.split()[0]) >= 50
     assert "skipped" not in summary
 

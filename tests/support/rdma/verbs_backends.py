@@ -40,6 +40,8 @@ BACKENDS: dict[str, tuple[str, dict[str, object]]] = {
 UNDER_RUN = os.environ.get("KVLANE_TEST_VERBS")
 """Names the only backend of a test run that has real devices, or those of ``kvlane run``."""
 BACKEND_NAMES = (UNDER_RUN,) if UNDER_RUN else tuple(BACKENDS)
+CONTRACT_MISTAKES = "remote_key, refused_call, no_peer"
+"""The kinds of findings that the contract's tests cause on purpose."""
 ALL_ACCESS = AccessFlags.LOCAL_WRITE | AccessFlags.REMOTE_READ | AccessFlags.REMOTE_WRITE
 PATIENCE_S = 120.0
 """After this a test fails that would otherwise hang; a first run compiles kernels."""
