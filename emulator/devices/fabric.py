@@ -16,6 +16,7 @@ from ipaddress import ip_address
 from typing import Protocol
 
 from emulator.devices.config import UNLIMITED, FabricConfig
+from emulator.devices.device_addresses import machine_addresses
 from emulator.devices.family_findings import FamilyWatch
 from emulator.devices.port import DeviceIdentity, Port
 from emulator.injection.plan import parse_plan
@@ -49,8 +50,12 @@ class RdmaDevice(DeviceIdentity):
         with _lock:
             if self._port is None or self._port in _left_to_parent:
                 is_in_child = bool(_left_to_parent) or self.watch.has_joined
-                self._port = Port(self, in_child=is_in_child, each_turn=_close_collected)
+                machine = machine_addresses()
+                self._port = Port(self, machine, in_child=is_in_child, each_turn=_close_collected)
                 _ports.append(self._port)
+                siblings = [port for port in _ports if port.device.watch is self.watch]
+                for port in siblings:
+                    port.siblings = siblings
                 self._port.start_faults()
             return self._port
 

@@ -173,7 +173,7 @@ class Port:
             with self.nic.lock:
                 if self.is_open:
                     with self.engine():
-                        sanitizer.spoil_receives(held)
+                        sanitizer.spoil_targets(held)
 
         self.sanitizer = sanitizer = self.device.watch.sanitize(engine, memory, self._seed, spoil)
         return sanitizer

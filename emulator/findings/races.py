@@ -17,6 +17,10 @@ _KEEP = "free it after the last completion and ibv_dereg_mr"
 
 def race(engine: RoceEngine, qp: Any, mistake: Mistake, step: Step, detail: int) -> Reason:
     """Explain a mistake. The post of a peer's request is left to the caller."""
+    if mistake == Mistake.CHANGED_TARGET and step == Step.WRITE:
+        cause = "the target of a peer's WRITE was changed after its post, while a card may write it"
+        remedy = "change it before the peer may post, or after the WRITE has arrived"
+        return Reason("changed_buffer", cause, remedy, (Act("posted", detail),))
     if mistake == Mistake.CHANGED_TARGET:
         name = "receive" if step == Step.RECEIVE else "READ or atomic"
         cause = f"the target of a {name} was changed before its poll, while a card may write it"

@@ -61,7 +61,7 @@ class DeviceWatch:
     ) -> NicSanitizer:
         """Put a sanitizer between a watched transport engine and its memory.
 
-        ``spoil`` calls its ``spoil_receives`` with the engine's lock, for another device.
+        ``spoil`` calls its ``spoil_targets`` with the engine's lock, for another device.
         """
         calls = (partial(each, engine) for each in (self._on_mistake, self._on_hold))
         on_mistake, on_hold = (self._callbacks.add(_guarded(each)) for each in calls)
@@ -99,7 +99,9 @@ class DeviceWatch:
         self.findings.add(lost_card(int(engine.cqs.table[cq].origin)), self._names[engine])
 
     def _owners_of_peer(self, qp: Any) -> list[RoceEngine]:
-        gid = gid_of_halves(qp.remote_hi, qp.remote_lo)
+        return self._owners_of(gid_of_halves(qp.remote_hi, qp.remote_lo))
+
+    def _owners_of(self, gid: bytes) -> list[RoceEngine]:
         return [each for each in list(self._names) if gid in each.gids]
 
     def _peer_of(self, qp: Any) -> RoceEngine | None:
@@ -119,21 +121,22 @@ class DeviceWatch:
     def _on_mistake(self, engine: RoceEngine, code: int, step: int, qpn: int, detail: int) -> None:
         qp = engine.qps.table[qpn % len(engine.qps.table)]
         reason = races.race(engine, qp, Mistake(code), Step(step), detail)
-        if step in (Step.WRITE, Step.ACCESS):
+        if step in (Step.WRITE, Step.ACCESS) and code != Mistake.CHANGED_TARGET:
             reason = self._with_peers_post(qp, int(qp.expected_psn), reason)
         self._add(engine, qp, reason)
 
     def _on_hold(self, engine: RoceEngine, qpn: int, waits: int, *_: int) -> None:
         qp = engine.qps.table[qpn % len(engine.qps.table)]
-        peer, held = self._peer_of(qp), self._sanitizers[engine].held_sends(qp)
-        if peer is engine:
-            self._sanitizers[engine].spoil_receives(held)
-        elif peer in self._spoilers and held.lengths:
-            thread = threading.Thread(target=self._spoilers[peer], args=(held,), daemon=True)
-            thread.start()
-            if waits and self._waiting.acquire(blocking=False):
-                thread.join(_SPOIL_S)
-                self._waiting.release()
+        for held in self._sanitizers[engine].held_sends(qp):
+            peers = self._owners_of(held.gid)
+            if peers == [engine]:
+                self._sanitizers[engine].spoil_targets(held)
+            elif len(peers) == 1 and (spoil := self._spoilers.get(peers[0])):
+                thread = threading.Thread(target=spoil, args=(held,), daemon=True)
+                thread.start()
+                if waits and self._waiting.acquire(blocking=False):
+                    thread.join(_SPOIL_S)
+                    self._waiting.release()
 
     def _on_failure(self, engine: RoceEngine, failure: int, qpn: int, code: int, _: int) -> None:
         qp = engine.qps.table[qpn % len(engine.qps.table)]

@@ -73,6 +73,18 @@ def put_destination(record: Any, wr: SendWR, port: Port) -> None:
     record.ud_qkey = wr.remote_qkey
 
 
+def drop_long_datagrams(works: RecordArray, port: Port) -> None:
+    """Have datagrams beyond the MTU complete unsent, as ``c/verbs/posting.c`` does."""
+    for work in works:
+        if work.length > port.mtu.nbytes:
+            line = (
+                f"a datagram of {work.length} bytes exceeds the MTU, so it completes unsent; "
+                f"send at most {port.mtu.nbytes}"
+            )
+            port.device.watch.findings.add_refusal(line, int(work.origin), is_probe=False)
+            work.length = work.num_sge = work.ud_qpn = 0
+
+
 def put_bind(record: Any, wr: SendWR) -> None:
     """Write the parameters of a window bind into a WQE."""
     assert wr.window is not None

@@ -312,6 +312,8 @@ class QP(DeviceQueue):
             return
         if self._is_strict:
             require_slots(self.port, engine, self.index, works)
+        elif self._kind_of_qp == QpType.UD:
+            _posting.drop_long_datagrams(works, self.port)
         engine.qps.post_work(self.index, works)
         for work in works if self._is_strict else ():
             if work.length >= LARGE_BYTES and work.opcode in _posting.WITH_PAYLOAD:

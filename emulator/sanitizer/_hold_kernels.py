@@ -1,12 +1,13 @@
 """Holds: a send waits until its poster polls, so that the program wins each race for its source.
 
 A hold must not let the program win the race for a target too, so it spoils the targets of READs,
-atomics and SENDs. For other targets, the seed ends some holds of a line that polls late.
+atomics and SENDs, and watches those of WRITEs. A load from a watched target, or from one in another
+run, goes unseen. So the seed ends some holds of a line that polls late.
 """
 
 from __future__ import annotations
 
-from emulator.roce.state import Qp, Step, Wqe, cq_at, nic_at, rqe_at, wqe_at
+from emulator.roce.state import Qp, Step, Wqe, cq_at, nic_at, rqe_at, srq_at, wqe_at
 from emulator.sanitizer._delay_kernels import place_of, spend_delay
 from emulator.sanitizer._late_kernels import qp_of, spoil_ahead
 from emulator.sanitizer.state import (
@@ -55,17 +56,24 @@ def _spoil_targets(sanitizer: Sanitizer, qp: Qp, waits: int) -> bool:
 
 
 @kernel
-def spoil_receive(sanitizer: Sanitizer, qp: Qp, ahead: int, nbytes: int) -> None:
-    """Spoil a receive, unless a neighbour has its buffer: benchmarks also send from such a one."""
-    position = qp.rq_head + ahead
-    if position >= qp.rq_tail:
-        return
-    rqe = rqe_at(qp.rq, position % qp.rq_size)
+def spoil_receive(sanitizer: Sanitizer, qp: Qp, ahead: int, nbytes: int) -> bool:
+    """Spoil a receive, and return whether it is posted.
+
+    It stays as it is if a neighbour has its buffer, since benchmarks also send from such a one.
+    """
+    ring, size, head, tail = qp.rq, qp.rq_size, qp.rq_head, qp.rq_tail
+    if qp.srq >= 0:
+        srq = srq_at(nic_at(sanitizer.nic, 0).srqs, qp.srq)
+        ring, size, head, tail = srq.ring, srq.depth, srq.head, srq.tail
+    position = head + ahead
+    if position >= tail:
+        return False
+    rqe = rqe_at(ring, position % size)
     for other in position - 1, position + 1:
-        is_posted = qp.rq_head <= other < qp.rq_tail
-        if is_posted and rqe_at(qp.rq, other % qp.rq_size).sge_addr[0] == rqe.sge_addr[0]:
-            return
+        if head <= other < tail and rqe_at(ring, other % size).sge_addr[0] == rqe.sge_addr[0]:
+            return True
     spoil_ahead(sanitizer, Step.RECEIVE.value, qp, rqe, nbytes)
+    return True
 
 
 @kernel

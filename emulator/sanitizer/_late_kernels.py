@@ -3,7 +3,8 @@
 Until its poll, a target has **spoilt** bytes, which are neither the old nor the new ones. So a
 program that counts on the old ones is wrong too, and one that changes them is found. Bytes that the
 payload does not change stay, since benchmarks send from the buffer into which they receive. The
-target of a held request is spoilt ahead, and gets its old bytes back just before the payload.
+target of a held request is spoilt ahead, and gets its old bytes back just before the payload. That
+of a held WRITE is only **watched** for a change, since correct programs poll such bytes.
 
 The NIC's own reads and writes see all earlier bytes, because they land those first.
 """
@@ -13,6 +14,7 @@ from __future__ import annotations
 import numpy as np
 
 from emulator.roce._memory_kernels import local_address
+from emulator.roce._message_kernels import receive_domain
 from emulator.roce.state import ADDRESS_MASK, Mr, Qp, Rqe, Step, Wqe, cq_at, nic_at, qp_at
 from emulator.sanitizer._delay_kernels import place_of, spend_delay
 from emulator.sanitizer.state import (
@@ -33,7 +35,7 @@ from kvlane.kernels.native.rawmem import bytes_at, copy, words_at
 from kvlane.kernels.native.records import NULL, Address
 from kvlane.transport.verbs.enums import AccessFlags
 
-ANY_QP = -1
+ANY_QP, _NO_QP = -1, -2
 _EARLY_BYTES = 64
 """The end of a WRITE, which overtakes its body where the order is relaxed: one cache line."""
 _PIECE_BYTES = 64 << 10
@@ -78,6 +80,11 @@ def report_change(sanitizer: Sanitizer, mistake: int, step: int, qpn: int, detai
         call(sanitizer.on_mistake, mistake, step, qpn, detail)
 
 
+@kernel
+def _is_watched(late: LateWrite) -> bool:
+    return bool(late.is_ahead != 0 and late.step == Step.WRITE.value)
+
+
 @shared_kernel
 def _spoil(sanitizer: Sanitizer, late: LateWrite) -> None:
     """Give a target the spoilt bytes for the payload that has been staged since the last time."""
@@ -107,12 +114,15 @@ def spoil_staged(sanitizer: Sanitizer) -> None:
 
 @shared_kernel
 def _check_target(sanitizer: Sanitizer, late: LateWrite) -> None:
-    """Report a target that has lost its spoilt bytes."""
-    spoilt, differences = sanitizer.spoilt + (late.staged_at - sanitizer.stage), _NO_BITS
-    for offset in range(0, late.spoilt_bytes, _PIECE_BYTES):
-        nbytes = min(_PIECE_BYTES, late.spoilt_bytes - offset)
+    """Report a target that has lost its spoilt bytes, or a watched one its old bytes."""
+    known, known_bytes = sanitizer.spoilt + (late.staged_at - sanitizer.stage), late.spoilt_bytes
+    if _is_watched(late):
+        known, known_bytes = late.staged_at, late.length
+    differences = _NO_BITS
+    for offset in range(0, known_bytes, _PIECE_BYTES):
+        nbytes = min(_PIECE_BYTES, known_bytes - offset)
         found = bytes_at(readable(sanitizer, late.target + offset, nbytes, 0), nbytes)
-        left = bytes_at(spoilt + offset, nbytes)
+        left = bytes_at(known + offset, nbytes)
         for at in range(nbytes):
             differences = np.uint8(differences | found[at] ^ left[at])
     if differences != 0:
@@ -131,6 +141,9 @@ def _remove(sanitizer: Sanitizer, late: LateWrite) -> None:
 @shared_kernel
 def _land(sanitizer: Sanitizer, late: LateWrite) -> None:
     check(late.length > 0)
+    if _is_watched(late):
+        _remove(sanitizer, late)
+        return
     for offset in range(0, late.length, _PIECE_BYTES):
         nbytes = min(_PIECE_BYTES, late.length - offset)
         _put(sanitizer, late.target + offset, late.staged_at + offset, nbytes)
@@ -141,7 +154,8 @@ def _land(sanitizer: Sanitizer, late: LateWrite) -> None:
 
 @kernel
 def _check_and_land(sanitizer: Sanitizer, late: LateWrite) -> None:
-    _check_target(sanitizer, late)
+    if not _is_watched(late):  # its WRITE may never come
+        _check_target(sanitizer, late)
     _land(sanitizer, late)
 
 
@@ -199,11 +213,13 @@ def land_due(sanitizer: Sanitizer) -> None:
 
 
 @kernel
-def _land_under(sanitizer: Sanitizer, start: int, nbytes: int) -> None:
-    """Land the payload for a range that the NIC is about to use."""
+def _land_under(sanitizer: Sanitizer, start: int, nbytes: int, writing_qpn: int) -> None:
+    """Land the payload for a range that the NIC is about to use, and end the watches of it."""
     for index in range(sanitizer.late_count):
         late = late_write_at(sanitizer.lates, index)
         if overlap(late.target, late.length, start, nbytes):
+            if _is_watched(late) and late.qpn == writing_qpn:
+                _check_target(sanitizer, late)
             _check_and_land(sanitizer, late)
 
 
@@ -264,7 +280,7 @@ def _entry_for(sanitizer: Sanitizer, target: int) -> LateWrite:
         follows = last.length != 0 and last.target + last.length == target
         is_alike = last.step == coming.step and last.qpn == coming.qpn
         is_alike &= last.cq_tail == coming.cq_tail and last.is_ahead == coming.is_ahead
-        if follows and is_alike:
+        if follows and is_alike and last.origin == coming.origin:
             return last
     check(sanitizer.late_count < MAX_LATE_WRITES)
     copy(sanitizer.lates + sanitizer.late_count * _ENTRY_BYTES, sanitizer.coming, _ENTRY_BYTES)
@@ -296,8 +312,9 @@ def _is_free(sanitizer: Sanitizer, target: int, nbytes: int) -> bool:
 
 @kernel
 def spoil_ahead(sanitizer: Sanitizer, step: int, qp: Qp, request: Wqe | Rqe, left: int) -> None:
-    """Spoil the first bytes of a target whose payload only a hold keeps away."""
+    """Spoil or watch the first bytes of a target whose payload only a hold keeps away."""
     nic = nic_at(sanitizer.nic, 0)
+    pd = receive_domain(nic, qp) if step == Step.RECEIVE.value else qp.pd
     expect_target(sanitizer, step, qp, request.origin, left)
     coming = late_write_at(sanitizer.coming, 0)
     left, coming.length, coming.is_ahead = coming.length, 0, 1
@@ -305,7 +322,7 @@ def spoil_ahead(sanitizer: Sanitizer, step: int, qp: Qp, request: Wqe | Rqe, lef
         key, address = request.sge_lkey[index], request.sge_addr[index]
         nbytes = min(request.sge_length[index], left)
         left -= nbytes
-        target = int(local_address(nic, qp.pd, key, address, nbytes, _LOCAL_WRITE))
+        target = int(local_address(nic, pd, key, address, nbytes, _LOCAL_WRITE))
         if target == NULL or not _is_free(sanitizer, target, nbytes):
             continue
         for start in range(target, target + nbytes, _PIECE_BYTES):
@@ -319,7 +336,7 @@ def spoil_ahead(sanitizer: Sanitizer, step: int, qp: Qp, request: Wqe | Rqe, lef
 def _write(address: Address[Sanitizer], target: int, source: Address[bytes], nbytes: int) -> int:
     sanitizer = sanitizer_at(address, 0)
     coming = late_write_at(sanitizer.coming, 0)
-    _land_under(sanitizer, target, nbytes)
+    _land_under(sanitizer, target, nbytes, coming.qpn)
     if sanitizer.late_count == MAX_LATE_WRITES or sanitizer.stage_used + nbytes > STAGE_BYTES:
         _land_all(sanitizer)
         coming.length = 0
@@ -334,7 +351,7 @@ def _write(address: Address[Sanitizer], target: int, source: Address[bytes], nby
 
 def _read(address: Address[Sanitizer], source: int, nbytes: int, left: int) -> int:
     sanitizer = sanitizer_at(address, 0)
-    _land_under(sanitizer, source, nbytes + max(left, 0))
+    _land_under(sanitizer, source, nbytes + max(left, 0), _NO_QP)
     return int(readable(sanitizer, source, nbytes, left))
 
 

@@ -119,7 +119,11 @@ def _obey(address: Address[Sanitizer], order: int, start: int, detail: int) -> i
     elif order == Order.LAND.value:
         late.land_polled(sanitizer)
     elif order == Order.SPOIL_RECEIVE.value:
-        holds.spoil_receive(sanitizer, late.qp_of(sanitizer, start), start >> QPN_BITS, detail)
+        qp = late.qp_of(sanitizer, start)
+        return int(holds.spoil_receive(sanitizer, qp, start >> QPN_BITS, detail))
+    elif order == Order.WATCH_WRITE.value:
+        qp, target = late.qp_of(sanitizer, start), rqe_at(Address(detail), 0)
+        late.spoil_ahead(sanitizer, Step.WRITE.value, qp, target, target.length)
     elif order == Order.NOTE_ASAN.value:
         sanitizer.unspoilt_bytes = ASAN_FREE_BYTES
     else:

@@ -2,30 +2,31 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from random import Random
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from emulator.engines.state import MKEY
+from emulator.roce._datagram_kernels import GRH_BYTES
 from emulator.roce.engine import RoceEngine
-from emulator.roce.state import ADDRESS_MASK, OWNER_SHIFT
+from emulator.roce.state import ADDRESS_MASK, OWNER_SHIFT, RQE
 from emulator.sanitizer import _late_kernels as late
 from emulator.sanitizer import _step_kernels as steps
 from emulator.sanitizer import state
+from emulator.wire.gid import gid_of_halves
 from kvlane.kernels.native.calls import PROTOTYPE
 from kvlane.kernels.native.records import NULL, Address, Function
-from kvlane.transport.verbs.enums import WrOpcode
+from kvlane.transport.verbs.enums import QpState, QpType, WrOpcode
 from kvlane.transport.verbs.records import new_records
 
 THIS_PROCESS = 1 << OWNER_SHIFT
 """The owner's bits that a region of this process needs in its address, to pass the sanitizer."""
 _MOST_HELD_SENDS = 16
-_FILLS = {
-    **dict.fromkeys((WrOpcode.SEND, WrOpcode.SEND_WITH_IMM, WrOpcode.SEND_WITH_INV), True),
-    WrOpcode.RDMA_WRITE_WITH_IMM: False,
-}
-"""The operations that take a receive, and whether they write into it."""
+_SENDS = (WrOpcode.SEND, WrOpcode.SEND_WITH_IMM, WrOpcode.SEND_WITH_INV)
+_WRITES = (WrOpcode.RDMA_WRITE, WrOpcode.RDMA_WRITE_WITH_IMM)
+_RECEIVING = (QpState.RTR, QpState.RTS, QpState.SQD)
 
 
 class MemoryCalls(NamedTuple):
@@ -39,13 +40,16 @@ class MemoryCalls(NamedTuple):
 
 
 class HeldSends(NamedTuple):
-    """The held messages that will take receives of a peer's queue pair."""
+    """The held SENDs and WRITEs for one queue pair of a peer."""
 
+    gid: bytes
     qpn: int
     psn: int
-    """That of the first held packet."""
-    lengths: list[int]
-    """The bytes that each puts into its receive."""
+    """That of the first held packet, unless they are datagrams."""
+    sends: list[Any]
+    """Copies of their ``WQE`` records."""
+    are_held: Callable[[], bool]
+    """Whether none has left yet. This needs no lock."""
 
 
 class NicSanitizer:
@@ -85,25 +89,51 @@ class NicSanitizer:
         engine.reach_others(self.address, late.FOREIGN_READ.address, late.FOREIGN_WRITE.address)
         engine.tell_steps(steps.FOLLOW.address)
 
-    def obey(self, order: state.Order, start: int, detail: int = ADDRESS_MASK) -> None:
+    def obey(self, order: state.Order, start: int, detail: int = ADDRESS_MASK) -> int:
         """Carry out an order. By default a range is all memory of the owner in ``start``."""
-        self._obey(self.address, order, start, detail)
+        return int(self._obey(self.address, order, start, detail))
 
-    def held_sends(self, qp: Any) -> HeldSends:
+    def held_sends(self, qp: Any) -> list[HeldSends]:
         """Describe the hold of a ``QP`` record whose earlier sends are complete."""
-        end = min(qp.sq_tail, qp.held_from + _MOST_HELD_SENDS)
-        sends = (self._engine.qps.send_at(qp, position) for position in range(qp.held_from, end))
-        lengths = [
-            int(each.length) * _FILLS[each.opcode] for each in sends if each.opcode in _FILLS
+        first, by_peer = int(qp.held_from), dict[tuple[bytes, int], list[Any]]()
+        for position in range(first, min(qp.sq_tail, first + _MOST_HELD_SENDS)):
+            send = self._engine.qps.send_at(qp, position)
+            if qp.kind == QpType.UD:
+                peer = gid_of_halves(send.ud_hi, send.ud_lo), int(send.ud_qpn)
+            else:
+                peer = gid_of_halves(qp.remote_hi, qp.remote_lo), int(qp.remote_qpn)
+            if send.opcode in (*_SENDS, *_WRITES):
+                by_peer.setdefault(peer, []).append(send.copy())
+        return [
+            HeldSends(*peer, int(qp.next_psn), sends, lambda: qp.sq_next <= first)
+            for peer, sends in by_peer.items()
         ]
-        return HeldSends(int(qp.remote_qpn), int(qp.next_psn), lengths)
 
-    def spoil_receives(self, held: HeldSends) -> None:
-        """Spoil the receives of a peer's held messages, unless one has come meanwhile."""
+    def spoil_targets(self, held: HeldSends) -> None:
+        """Spoil or watch the targets of a peer's held messages, as far as they could arrive."""
         qp = self._engine.qps.table[held.qpn % len(self._engine.qps.table)]
-        if qp.in_use and (qp.qpn, qp.expected_psn, qp.inbox_full) == (held.qpn, held.psn, 0):
-            for ahead, nbytes in enumerate(held.lengths):
-                self.obey(state.Order.SPOIL_RECEIVE, ahead << state.QPN_BITS | held.qpn, nbytes)
+        is_datagram = qp.kind == QpType.UD
+        is_next = is_datagram or (qp.expected_psn, qp.inbox_full) == (held.psn, 0)
+        is_ready = qp.in_use and qp.qpn == held.qpn and qp.state in _RECEIVING
+        if not (is_ready and is_next and held.are_held()):
+            return
+        ahead = 0
+        for send in held.sends:
+            if send.opcode != WrOpcode.RDMA_WRITE:
+                nbytes = (send.length + GRH_BYTES * is_datagram) * (send.opcode in _SENDS)
+                receive = ahead << state.QPN_BITS | held.qpn
+                if not self.obey(state.Order.SPOIL_RECEIVE, receive, int(nbytes)):
+                    return
+                ahead += 1
+            if send.opcode in _WRITES and send.length > state.EXEMPT_BYTES:
+                self._watch(held.qpn, send)
+
+    def _watch(self, qpn: int, write: Any) -> None:
+        target = (records := new_records(RQE, 1))[0]
+        target.origin, target.num_sge = write.origin, 1
+        target.sge_lkey[0], target.sge_addr[0] = write.rkey, write.remote_addr
+        target.sge_length[0] = target.length = write.length
+        self.obey(state.Order.WATCH_WRITE, qpn, records.ctypes.data)
 
     @property
     def has_delayed_targets(self) -> bool:

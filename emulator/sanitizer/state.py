@@ -51,7 +51,7 @@ class Mistake(IntEnum):
     FREED = 3
     """A region in use, with its key."""
     CHANGED_TARGET = 4
-    """The target of a receive, READ or atomic while a card might write it, with its origin."""
+    """The target of a request while a card might write it, with that request's origin."""
 
 
 class Order(IntEnum):
@@ -69,7 +69,10 @@ class Order(IntEnum):
     """The program has AddressSanitizer."""
     SPOIL_RECEIVE = 5
     """A peer holds a SEND of the detail's bytes. In place of an address stand the QP number, and
-    above ``QPN_BITS`` the receives that come before that of the SEND."""
+    above ``QPN_BITS`` the receives that come before that of the SEND. Gives 0 without one."""
+    WATCH_WRITE = 6
+    """A peer holds a WRITE. In place of an address stands the QP number, and the detail is the
+    address of an ``Rqe`` with the target."""
 
 
 class Sanitizer:
@@ -82,7 +85,7 @@ class Sanitizer:
     finish_writes: Address[Function]  # after it, the sources of ``write`` are free
     has_fault: Address[int]  # not 0 while those may have failed to read; or NULL
     on_mistake: Address[Function]  # (Mistake, Step, QP number, detail)
-    on_hold: Address[Function]  # (QP number, whether to wait): have the peer spoil its receives
+    on_hold: Address[Function]  # (QP number, whether to wait): have the peer spoil its targets
     random: int  # state of the generator that ends holds early
     places: Address[Place]
     pieces: Address[Piece]  # those of the send that is being checked
@@ -136,7 +139,7 @@ class Hold:
 
 
 class LateWrite:
-    """Payload that waits in the stage. No two of them overlap."""
+    """Payload that waits in the stage, or the old bytes of a target. No two of them overlap."""
 
     target: int
     length: int  # 0 once it has landed

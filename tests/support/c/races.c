@@ -167,6 +167,15 @@ void changed_target_of_a_read(void)
     done(&a, wrong);
 }
 
+void changed_target_of_a_write(void)
+{
+    CHECK(!post(&a, WR(RDMA_WRITE, AT(b, 0)), part(&a, 0, KIB)));
+    CHECK(!post(&a, WR(RDMA_WRITE, AT(b, KIB)), part(&a, 0, KIB))); /* named */
+    done(&a, wrong ? 0 : 2);
+    fill(&b, 2 * KIB - 1, 1, 1);
+    done(&a, wrong ? 2 : 0);
+}
+
 void changed_before_the_exit(void)
 {
     CHECK(!post(&a, WR(RDMA_WRITE, AT(b, 0)), part(&a, 0, KIB))); /* named */
@@ -401,6 +410,28 @@ void lawful_reuse_after_answer(void)
         done(&b, 1);
         require(b.memory, KIB, round);
     }
+}
+
+/* The WRITE cannot arrive before the SEND has found its receive. */
+void lawful_change_ahead_of_a_refused_send(void)
+{
+    CHECK(!post(&a, WR(SEND), part(&a, 0, KIB)));
+    CHECK(!post(&a, WR(RDMA_WRITE, AT(b, KIB)), part(&a, 0, KIB)));
+    fill(&b, 0, 2 * KIB, 1);
+    CHECK(!expect(&b, 0, part(&b, 0, KIB)));
+    done(&a, 2);
+    require(b.memory + KIB, KIB, 0);
+}
+
+/* The target keeps what its program stores after the WRITE has been given up. */
+void lawful_reuse_of_the_target_of_a_dropped_write(void)
+{
+    CHECK(!post(&a, WR(RDMA_WRITE, AT(b, 0)), part(&a, 0, KIB)));
+    CHECK(!ibv_modify_qp(a.qp, &(struct ibv_qp_attr){.qp_state = IBV_QPS_RESET}, IBV_QP_STATE));
+    usleep(200000);
+    fill(&b, 0, KIB, 1);
+    CHECK(!ibv_destroy_qp(b.qp));
+    require(b.memory, KIB, 1);
 }
 
 void lawful_inline_and_counter(void)

@@ -1,6 +1,6 @@
 """Small verbs programs from a seed, with and without a mistake, and the sanitizer's verdicts.
 
-``python -m tests.support.rdma.scripted_programs COUNT`` runs many, and counts the outcomes.
+``python -m tests.support.rdma.scripted_programs COUNT [FIRST]`` runs many, and counts the outcomes.
 """
 
 import os
@@ -21,26 +21,28 @@ SIZES = (9, 64, 1000, 4096, 4097, 20_000, 64 << 10)
 PAUSES_US = (0, 0, 200, 1000, 5000)
 MISTAKES = {
     "changes its source": ("send", "write", "read"),
-    "changes its target": ("send", "read"),
+    "changes its target": ("send", "write", "read"),
     "expects the new bytes early": ("send", "write", "read"),
     "expects the old bytes late": ("send", "read"),
-    "shares a target": ("send", "read"),
+    "shares a target": ("send", "write", "read"),
     "lacks a fence": ("read",),
 }
-"""Each with the operations that it concerns. A peer's WRITE has no posted target."""
+"""Each with the operations that it concerns. Correct programs poll the old bytes of a WRITE."""
+QUEUE_PAIRS = ("connection a0 0", "connection a0 0", "connection a0 1", "datagrams a0 0")
+"""The last word says whether the receive queue is shared."""
 SPARE = 15
 
 
-def _batch(rng, mistake, value):
+def _batch(rng, mistake, value, operations, sizes):
     """Return the steps of a few transfers that one end posts together."""
     own, peer = rng.sample("ab", 2)
-    kinds = [rng.choice(("send", "write", "read")) for _ in range(rng.randint(1, 4))]
+    kinds = [rng.choice(operations) for _ in range(rng.randint(1, 4))]
     chosen = rng.randrange(len(kinds))
     if mistake:
-        kinds[chosen] = rng.choice(MISTAKES[mistake])
+        kinds[chosen] = rng.choice([each for each in MISTAKES[mistake] if each in operations])
     if mistake == "shares a target":
         kinds.append(kinds[chosen])
-    before, posts, after = [f"size a0 {rng.choice(SIZES)}"], [], []
+    before, posts, after = [f"size a0 {rng.choice(sizes)}"], [], []
     for slot, kind in enumerate(kinds):
         is_sharing = mistake == "shares a target" and slot == len(kinds) - 1
         into, new = chosen if is_sharing else slot, value + slot
@@ -72,9 +74,14 @@ def program_of(seed):
     """Return a program's mistake, which is empty for an even seed, and its steps."""
     rng = Random(seed)
     mistake, count = rng.choice(list(MISTAKES)) if seed % 2 else "", rng.randint(1, 6)
-    wrong = rng.randrange(count)
-    batches = (_batch(rng, mistake * (n == wrong), 10 + 8 * n) for n in range(count))
-    return mistake, [step for batch in batches for step in batch]
+    wrong, start = rng.randrange(count), rng.choice(QUEUE_PAIRS)
+    shapes = ("send", "write", "read"), SIZES
+    if start.startswith("datagrams"):
+        if mistake == "lacks a fence":
+            mistake = "changes its target"
+        shapes = ("send",), SIZES[:4]
+    batches = (_batch(rng, mistake * (n == wrong), 10 + 8 * n, *shapes) for n in range(count))
+    return mistake, [start, *(step for batch in batches for step in batch)]
 
 
 @contextmanager
@@ -117,7 +124,8 @@ def outcome(run, seed):
 if __name__ == "__main__":
     outcomes = Counter()
     with tempfile.TemporaryDirectory() as scratch, runner(Path(scratch)) as run:
-        for seed in range(int(sys.argv[1])):
+        count, first, *_ = *map(int, sys.argv[1:]), 0
+        for seed in range(first, first + count):
             outcomes[found := outcome(run, seed), program_of(seed)[0]] += 1
             if found in ("blamed", "hidden"):
                 print(seed, found, *program_of(seed), flush=True)

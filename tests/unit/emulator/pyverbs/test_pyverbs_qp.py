@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from emulator.pyverbs import devices
+from emulator.pyverbs import devices, findings
 from emulator.pyverbs import libibverbs_enums as e
 from emulator.pyverbs.addr import AHAttr
 from emulator.pyverbs.cq import CQ
@@ -205,15 +205,28 @@ def test_no_path_carries_more_than_the_port() -> None:
         assert endpoint.qp.query(STATE)[0].path_mtu == active
 
 
-@pytest.mark.parametrize(("nbytes", "status"), [(1024, SUCCESS), (1025, e.IBV_WC_LOC_LEN_ERR)])
-def test_a_datagram_is_as_long_as_the_ports_mtu(nbytes: int, status: int) -> None:
-    with devices(1, mtu_bytes=1024) as found:
+@pytest.mark.parametrize(
+    ("like", "nbytes", "status", "kinds"),
+    [
+        ("soft-roce", 1024, SUCCESS, []),
+        ("soft-roce", 1025, SUCCESS, ["refused_call"]),
+        ("connectx", 1025, e.IBV_WC_LOC_LEN_ERR, ["send_length"]),
+    ],
+)
+def test_a_datagram_is_as_long_as_the_ports_mtu(like, nbytes, status, kinds) -> None:
+    with devices(1, mtu_bytes=1024, like=like) as found:
         client, server = connected(found[0].name, UD)
         server.qp.post_recv(server.recv_wr(0, 4096))
         request = client.send_wr(length=nbytes)
         request.set_wr_ud(client.ah, server.qp.qp_num, QKEY)
         client.qp.post_send(request)
         assert [wc.status for wc in poll(client.cq)] == [status]
+        assert [each["kind"] for each in findings()] == kinds
+        if status == SUCCESS:
+            request = client.send_wr(length=8)
+            request.set_wr_ud(client.ah, server.qp.qp_num, QKEY)
+            client.qp.post_send(request)
+            assert poll(server.cq)[0].byte_len == 40 + (8 if kinds else nbytes)
 
 
 def test_there_is_one_p_key(device: str) -> None:

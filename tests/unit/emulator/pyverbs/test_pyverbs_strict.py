@@ -1,10 +1,13 @@
 """The drop-in has the GIDs and the rules of the strict profile, which the default one lacks."""
 
 import errno
+from ipaddress import ip_address
 
 import pytest
 
 import emulator.pyverbs
+from emulator.devices import fabric
+from emulator.devices.device_addresses import Address
 from emulator.pyverbs import libibverbs_enums as e
 from emulator.pyverbs import mem_alloc
 from emulator.pyverbs.addr import AHAttr, GlobalRoute
@@ -41,6 +44,24 @@ def write(client, server, length=16, **options):
 
 def kinds():
     return [each["kind"] for each in emulator.pyverbs.findings()]
+
+
+def test_the_gids_of_the_machine_carry_traffic_between_two_devices(monkeypatch):
+    def path(end):
+        peer = server if end is client else client
+        return AHAttr(is_global=1, gr=GlobalRoute(dgid=peer.context.query_gid(1, 5), sgid_index=5))
+
+    machine = [Address(ip_address("192.0.2.1"), "near"), Address(ip_address("192.0.2.2"), "far")]
+    monkeypatch.setattr(fabric, "machine_addresses", lambda: machine)
+    monkeypatch.setattr(Endpoint, "path", property(path))
+    with emulator.pyverbs.devices(2, like="connectx") as cards:
+        client, server = (Endpoint(card.name) for card in cards)
+        gids = [end.context.query_gid(1, 5).gid[-14:] for end in (client, server)]
+        assert gids == ["ffff:c000:0201", "ffff:c000:0202"]
+        client.connect(server)
+        server.connect(client)
+        client.qp.post_send(write(client, server))
+        assert poll(client.cq)[0].status == SUCCESS
 
 
 @pytest.mark.parametrize("index", range(4))
