@@ -53,11 +53,12 @@ def create(
     repository: Repository,
     bases: Sequence[str],
     duty: SparingDuty,
-    spare: Callable[[], None],
+    prepare: Callable[[], None],
     advance: Advance,
 ) -> TaskOutcome:
-    """Send a checkpoint to the target. ``spare`` fulfils the duty, or raises.
+    """Send a checkpoint to the target.
 
+    ``prepare`` fulfils the duty and saves the record of clears, or raises.
     ``bases`` are the backups that most likely have the agent's blocks, the best first.
     """
     with ExitStack() as stack:
@@ -83,7 +84,7 @@ def create(
             told(0, 0)
         packer.expect(0)
         reader.unreadable.clear()
-        spare()
+        prepare()
         stack.enter_context(duty.checkpoint())
         with _spared(parts):
             name, writer = repository.next_id(), _ManifestWriter(repository)
@@ -108,7 +109,7 @@ def create(
         }
         summary = BackupSummary(host=parts.environment.host_name()[:_HOST_CHARS], **figures)
         summary.log_id = origin.log_id
-        spare()
+        prepare()
         renew(True)
         repository.target.put(
             BACKUPS, name, manifest := Backup(summary, contents, writer.last).emit()

@@ -21,7 +21,8 @@ from kvlane.control.v1.backups_pb2 import BackupContents, BackupSummary
 from kvlane.errors import StorageFormatError
 from kvlane.limits import MAX_BLOCK_BYTES
 
-_MAGIC, _VERSION, _DIGEST_BYTES = b"KVBK", 6, 32
+_MAGIC, _VERSION, _DIGEST_BYTES = b"KVBK", 7, 32
+_FIRST_WITH_CLEARS = 7
 _START = struct.Struct("<4sII")
 HEAD_BYTES = 1024
 """A manifest's summary lies within its first bytes."""
@@ -55,6 +56,8 @@ class Backup:
     """Its ``entries`` and its lists of packs are empty."""
     entries: Entries
     """The blocks that follow those of ``contents.block_parts``."""
+    has_saved_clears: bool = True
+    """Whether its log's record of clears was written before it, so that a missing one is lost."""
 
     def emit(self) -> bytes:
         """Serialise the manifest."""
@@ -97,14 +100,15 @@ def parse_backup(raw: memoryview) -> Backup:
     if sha256(raw[start:]).digest() != summary.contents_sha256:
         raise StorageFormatError("its manifest is damaged or cut short")
     contents = _parsed(BackupContents, raw[start:])
-    entries = entries_in(contents, version=_START.unpack_from(raw)[1])
+    entries = entries_in(contents, version := _START.unpack_from(raw)[1])
     parts = *contents.block_parts, *contents.conversation_parts
     if any(len(part.sha256) != _DIGEST_BYTES for part in parts):
         raise StorageFormatError(_CONTRADICTS)
     for name in ("entries", "packs", "pack_bytes", "stored_s"):
         contents.ClearField(name)
     # The cleared fields keep their memory for as long as their message lives.
-    return Backup(summary, BackupContents.FromString(contents.SerializeToString()), entries)
+    contents = BackupContents.FromString(contents.SerializeToString())
+    return Backup(summary, contents, entries, version >= _FIRST_WITH_CLEARS)
 
 
 def parse_part(raw: memoryview, digest: bytes) -> BackupContents:

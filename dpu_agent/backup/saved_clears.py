@@ -10,10 +10,12 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+import threading
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from hashlib import sha256
 
+from dpu_agent.backup.manifests import Backup
 from dpu_agent.backup.repository import Repository
 from dpu_agent.backup.targets import BackupTarget
 from dpu_agent.base.mirrored_file import MAX_FILE_BYTES, FileFormat, MirroredFile
@@ -31,6 +33,7 @@ _LOOK_EVERY_S, _RETRY_S = 0.5, 5.0
 _CLEAR_WAITS_S = 2.0
 _GROWTH_BYTES = 4 << 20
 """An object may grow between its listing and its read."""
+_AFTER_DAMAGE = "run `kvlane backup restore`, and repeat the clears"
 
 
 def used_target_file(config: AgentConfig) -> MirroredFile[str]:
@@ -52,7 +55,7 @@ class SavedClears:
     ) -> None:
         self._parts, self._missed, self._repository = parts, missed, repository
         self._log_id, self._writer = log_id, writer
-        self._turn = asyncio.Lock()
+        self._turn, self._writing = asyncio.Lock(), threading.Lock()
         self._saved: tuple[str, Mapping[str, int], str] = "", {}, ""
         self._newest = ""
         self._used_file = used_target_file(parts.config())
@@ -96,29 +99,37 @@ class SavedClears:
             removals = self._parts.agent.generations.record.removals
             try:
                 if url and removals and (due := (url, removals, self._newest)) != self._saved:
-                    await asyncio.to_thread(self._write, url, removals)
+                    await asyncio.to_thread(self._write_if_needed, url)
                     self._saved = due
                 self.failure = ""
             except KvlaneError as error:
                 self.failure = error.cause
             return self.failure
 
-    def _write(self, url: str, removals: Mapping[str, int]) -> None:
-        repository, gap = self._repository(url), self._missed.gap
-        if not (url == self._used or gap.log_id or repository.ids()):
-            return
-        repository.ids_to_restore()  # a bare mount point would take the copy, and lose it
-        target = repository.target
-        text = json.dumps({"format": _VERSION, "removals": {**removals}}).encode()
-        content = sha256(text).hexdigest().encode() + b"\n" + text
-        target.put(CLEARS, self._log_id.hex(), content)
-        if gap.log_id:
-            target.put(CLEARS, f"{gap.log_id}.{gap.backup_ms}.{self._writer}", content)
+    def _write_if_needed(self, url: str) -> None:
+        repository = self._repository(url)
+        if url == self._used or self._missed.gap.log_id or repository.ids():
+            repository.ids_to_restore()  # a bare mount point would take the copy, and lose it
+            self.write(repository.target)
 
-    def learn(self, log_id: bytes, backup_ms: int) -> str:
+    def write(self, target: BackupTarget) -> None:
+        """Write the present record, even an empty one. Each backup does so first. This blocks."""
+        with self._writing:
+            removals, gap = self._parts.agent.generations.record.removals, self._missed.gap
+            text = json.dumps({"format": _VERSION, "removals": {**removals}}).encode()
+            content = sha256(text).hexdigest().encode() + b"\n" + text
+            target.put(CLEARS, self._log_id.hex(), content)
+            if gap.log_id:
+                target.put(CLEARS, f"{gap.log_id}.{gap.backup_ms}.{self._writer}", content)
+
+    def learn(self, backup: Backup, backup_ms: int) -> str:
         """Add a backup's clears to the record, and return any damage. This blocks."""
         config, generations = self._parts.config().backup, self._parts.agent.generations
-        damage = ""
+        log_id, damage = backup.summary.log_id, ""
+        try:
+            verify_clears(self._repository(config.restore_from).target, backup, _AFTER_DAMAGE)
+        except StorageFormatError as error:
+            damage = str(error)
         for url in sorted({config.target, config.restore_from} - {""}):
             target = self._repository(url).target
             for name, nbytes in target.list(CLEARS).items():
@@ -127,19 +138,26 @@ class SavedClears:
                     continue
                 if backup_ms <= int(found["until_ms"] or backup_ms):
                     try:
-                        generations.add(_read(target, name, nbytes))
+                        generations.add(_read(target, name, nbytes, _AFTER_DAMAGE))
                     except StorageFormatError as error:
                         damage = str(error)
         return damage
 
 
-def _read(target: BackupTarget, name: str, nbytes: int) -> dict[str, int]:
+def verify_clears(target: BackupTarget, backup: Backup, remedy: str) -> None:
+    """Raise ``StorageFormatError`` if the record of a backup's own log is lost or damaged."""
+    name, sizes = backup.summary.log_id.hex(), target.list(CLEARS)
+    if backup.has_saved_clears or name in sizes:
+        _read(target, name, sizes.get(name, 0), remedy)
+
+
+def _read(target: BackupTarget, name: str, nbytes: int, remedy: str) -> dict[str, int]:
     raw = memoryview(bytearray(min(nbytes + _GROWTH_BYTES, MAX_FILE_BYTES)))
     checksum, _, text = bytes(raw[: max(target.read(CLEARS, name, raw), 0)]).partition(b"\n")
     if checksum != sha256(text).hexdigest().encode() or json.loads(text)["format"] != _VERSION:
         raise StorageFormatError(
-            f"{CLEARS}/{name} in {target.url} is damaged or of a newer release, so only the "
-            f"backup's held blocks are restored; run `kvlane backup restore`, and repeat the clears"
+            f"{CLEARS}/{name} in {target.url} is missing, damaged or of a newer release, so "
+            f"backup.restore_from restores only the backup's held blocks; {remedy}"
         )
     return {str(each): int(end_ms) for each, end_ms in json.loads(text)["removals"].items()}
 

@@ -27,7 +27,7 @@ from dpu_agent.backup.repository import (
     VERIFIED,
     Repository,
 )
-from dpu_agent.backup.saved_clears import remove_needless
+from dpu_agent.backup.saved_clears import remove_needless, verify_clears
 from dpu_agent.backup.targets import DRAFT
 from dpu_agent.core.block_entries import Bytes, Entries
 from dpu_agent.segments.requests import Advance
@@ -50,6 +50,7 @@ def verify(repository: Repository, asked: str, is_quick: bool, advance: Advance)
             advance(0, 0)
         for _ in repository.conversations_of(name, backup):
             advance(0, 0)
+        verify_clears(target, backup, "run `kvlane backup create`")
     except StorageFormatError:
         with suppress(StorageError):
             target.delete(VERIFIED, name)

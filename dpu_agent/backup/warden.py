@@ -164,10 +164,14 @@ class Warden:
     def _create(self, repository: Repository, advance: Advance) -> TaskOutcome:
         """Make a backup. Without files, it releases the last backups of the restored runs."""
         restored = set(self._own.restored) if self.parts.files is None else set()
-        spare = partial(self._spare_backup, repository)
+
+        def prepare() -> None:
+            self._spare_backup(repository)
+            self.clears.write(repository.target)
+
         own = self._own.among(repository.log_ids(self._log_ids))
         bases = [*sorted(self._own.restored, reverse=True), *reversed(own)]
-        outcome = create(self.parts, self._origin, repository, bases, self._duty, spare, advance)
+        outcome = create(self.parts, self._origin, repository, bases, self._duty, prepare, advance)
         self._own.note_made(outcome.backup)
         # Without files, a restored persistent block may have been evicted meanwhile.
         has_all = outcome.figures["persistent_blocks"] >= len(self.parts.once_persistent)
@@ -298,8 +302,9 @@ class Warden:
         backup, cause = await asyncio.to_thread(self._newest_usable, url)
         if backup:
             _log.info("restoring backup %s from %s", backup, url)
-            log_id = await asyncio.to_thread(lambda: self.repository(url).log_id_of(backup))
-            damage = await asyncio.to_thread(self.clears.learn, log_id, made_ms(backup))
+            manifest = await asyncio.to_thread(lambda: self.repository(url).read(backup))
+            damage = await asyncio.to_thread(self.clears.learn, manifest, made_ms(backup))
+            log_id = manifest.summary.log_id
             await self._missed.note_restore(made_ms(backup), log_id, self.parts.once_persistent)
             request = RunTaskRequest(task="restore", backup=backup)
             undoes = _UNDOES_NOTHING if self.parts.config().cluster.listen else _UNDOES_ALONE

@@ -349,13 +349,15 @@ def test_other_bytes_with_an_equal_checksum_replace_the_former_ones(tmp_path, ha
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [1, 2, 3])
+@pytest.mark.parametrize("version", [1, 2, 3, 6])
 def test_a_backup_of_an_earlier_version_opens_whole_and_outlasts_repacking(tmp_path, version):
     saved = json.loads(Path(__file__).with_name(f"backup_version_{version}.json").read_text())
     for name, lines in saved["files"].items():
         (path := tmp_path / "target" / name).parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(lzma.decompress(base64.b64decode("".join(lines))))
     keys = [bytes([number]) * 32 for number in range(2)]
+    with running(target_in(tmp_path / "target", "restore_from")) as agent, host(agent) as dpu:
+        assert dpu.retrieve(keys, [bytearray(5000), bytearray(5000)]).ok.all()
     with running(*disks(tmp_path / "files"), target_in(tmp_path / "target")) as agent:
         run(agent, "backup verify")
         for is_repacked in (False, True):

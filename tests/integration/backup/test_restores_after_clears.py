@@ -2,6 +2,8 @@
 
 import shutil
 from contextlib import closing
+from hashlib import sha256
+from pathlib import Path
 
 import pytest
 
@@ -21,6 +23,7 @@ NAMES = "shop/eu/old", "shop/eu", "shop", "bank"
 PLAIN = Access(None, has_policy=False)
 CLEARS = "--namespace=shop", "--tenant=shop/eu", "--namespace=shop/eu/old --persistent"
 LEFT = [0, len(KEPT), len(KEPT), len(CACHE) + len(KEPT)]
+NO_CLEARS = b'{"format": 1, "removals": {}}'
 pytestmark = pytest.mark.slow
 
 
@@ -110,7 +113,8 @@ def serve_without_the_record(cluster, folder, later_clears=0):
         other, options = lose_a_cleared_node(former, folder)
         if later_clears:
             clear_others(other, later_clears)
-    shutil.rmtree(folder / "target/clears")
+    (record,) = (folder / "target/clears").iterdir()  # as if the target had been away
+    record.write_bytes(sha256(NO_CLEARS).hexdigest().encode() + b"\n" + NO_CLEARS)
     new = cluster.add(*options)
     assert counts(new) == [len(CACHE) + len(KEPT)] * len(NAMES)
     (witness := folder / "witness").mkdir()
@@ -165,6 +169,10 @@ def test_a_malformed_repeat_is_refused(task, before_ms):
         request = request_for(task, persistent_before_ms=before_ms)
         with pytest.raises(ConfigError, match="persistent_before_ms"):
             outcome_of(control.run_task(request), None)
+
+
+def has_a_clear(target):
+    return any(NO_CLEARS not in each.read_bytes() for each in target.glob("clears/[!.]*"))
 
 
 def both(target):
@@ -240,7 +248,7 @@ def test_a_clear_ends_without_its_target_and_is_saved_later(tmp_path, has_mount_
             target.rmdir()  # it has stayed empty
         assert not target.exists()
         (tmp_path / "unmounted").rename(target)
-        wait_until(lambda: any(target.glob("clears/[!.]*")))
+        wait_until(lambda: has_a_clear(target))
     with running(target_in(target, "restore_from")) as agent:
         assert not any(counts(agent))
     next((target / "clears").iterdir()).write_text("damaged")
@@ -263,7 +271,7 @@ def test_a_start_on_a_bare_mount_point_tells_of_a_clear_that_is_not_saved(tmp_pa
         assert "not yet recorded" in run(agent, "clear --yes --persistent")["notes"][0]
         wait_until(lambda: "has no backup" in control.stats().conditions.get("backup_failed", ""))
         (tmp_path / "unmounted").rename(target)
-        wait_until(lambda: any(target.glob("clears/[!.]*")))
+        wait_until(lambda: has_a_clear(target))
     with running(target_in(target, "restore_from")) as agent:
         assert not any(counts(agent))
 
@@ -279,7 +287,7 @@ def conditions_of(agent):
         return control.stats().conditions
 
 
-@pytest.mark.parametrize("cause", ["older than", "clears/"])
+@pytest.mark.parametrize("cause", ["older than", "damaged", "missing"])
 @pytest.mark.parametrize("has_files", [True, False])
 def test_a_backup_with_unknown_clears_is_restored_only_on_command(tmp_path, has_files, cause):
     with running(*files_at(tmp_path / "old"), target_in(target := tmp_path / "target")) as agent:
@@ -290,8 +298,10 @@ def test_a_backup_with_unknown_clears_is_restored_only_on_command(tmp_path, has_
         if cause == "older than":
             clear_others(agent, MAX_CLEARED_NAMES)
         backup = run(agent, "backup list")["backups"][0]["id"]
-    if cause == "clears/":
+    if cause == "damaged":
         next((target / "clears").iterdir()).write_text("damaged")
+    if cause == "missing":
+        shutil.rmtree(target / "clears")
     with running(*(files_at(tmp_path / "new") if has_files else ()), *both(target)) as agent:
         assert not any(counts(agent))
         with host(agent, NAMES[0]) as dpu:
@@ -302,6 +312,20 @@ def test_a_backup_with_unknown_clears_is_restored_only_on_command(tmp_path, has_
         run(agent, f"backup restore {backup}")
         assert counts(agent) == [len(CACHE) + len(KEPT)] * len(NAMES)
         wait_until(lambda: "restore_incomplete" not in conditions_of(agent))
+
+
+@pytest.mark.parametrize("harm", [Path.unlink, lambda path: path.write_text("damaged")])
+def test_a_harmed_record_fails_the_verification_until_the_next_backup(tmp_path, harm):
+    with running(*files_at(tmp_path / "files"), target_in(target := tmp_path / "target")) as agent:
+        back_up_and_clear(agent)
+        harm(*(target / "clears").iterdir())
+        assert "clears/" in run(agent, "backup verify", 2)
+        run(agent, "backup create")
+        run(agent, "backup verify")
+        newest = run(agent, "backup list")["backups"][-1]["id"]
+        run(agent, f"backup prune --remove {newest}")
+    with running(*both(target)) as agent:
+        assert counts(agent) == LEFT
 
 
 def test_a_backup_that_is_older_than_the_clusters_record_costs_other_nodes_nothing(tmp_path):
