@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import os
+import threading
 import time
 from collections.abc import Iterator
 from itertools import islice
@@ -60,6 +61,8 @@ class LocalProgram:
         self._stalls = StallClock()
         self._next_look_s = time.monotonic() + LOOK_EVERY_S
         self.requests = 0
+        self.poster = 0
+        """The thread of the newest send."""
         self.owner = 0 if sanitizer is None else THIS_PROCESS
         """The bits that the address of a region needs."""
         engine.name_callers(self.origin)
@@ -78,6 +81,11 @@ class LocalProgram:
         """Count a work request, and return its origin."""
         self.requests += 1
         return self.origin()
+
+    def post_send(self) -> int:
+        """Do the same for a send, and note its thread."""
+        self.poster = threading.get_native_id()
+        return self.post()
 
     def before_poll(self, cq: int) -> None:
         """Let the held sends leave, unless the poll will return an older completion."""

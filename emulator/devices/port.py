@@ -175,8 +175,12 @@ class Port:
                     with self.engine():
                         sanitizer.spoil_targets(held)
 
-        self.sanitizer = sanitizer = self.device.watch.sanitize(engine, memory, self._seed, spoil)
+        sanitizer = self.device.watch.sanitize(engine, memory, self._seed, spoil, self._poster_of)
+        self.sanitizer = sanitizer
         return sanitizer
+
+    def _poster_of(self, _owner: int) -> tuple[int, int]:
+        return os.getpid(), self.program.poster
 
     @property
     def is_open(self) -> bool:

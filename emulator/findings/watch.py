@@ -57,7 +57,12 @@ class DeviceWatch:
         engine.tell_failures(self._callbacks.add(_guarded(partial(self._on_failure, engine))))
 
     def sanitize(
-        self, engine: RoceEngine, memory: MemoryCalls, seed: int, spoil: Callable[[HeldSends], None]
+        self,
+        engine: RoceEngine,
+        memory: MemoryCalls,
+        seed: int,
+        spoil: Callable[[HeldSends], None],
+        poster_of: Callable[[int], tuple[int, int]],
     ) -> NicSanitizer:
         """Put a sanitizer between a watched transport engine and its memory.
 
@@ -66,8 +71,9 @@ class DeviceWatch:
         calls = (partial(each, engine) for each in (self._on_mistake, self._on_hold))
         on_mistake, on_hold = (self._callbacks.add(_guarded(each)) for each in calls)
         self._spoilers[engine] = spoil
-        self._sanitizers[engine] = NicSanitizer(engine, memory, on_mistake, on_hold, seed)
-        return self._sanitizers[engine]
+        sanitizer = NicSanitizer(engine, memory, on_mistake, on_hold, seed, poster_of)
+        self._sanitizers[engine] = sanitizer
+        return sanitizer
 
     def hints(self) -> list[str]:
         """Return the facts that may explain a failed program without being mistakes."""

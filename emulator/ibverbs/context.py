@@ -242,10 +242,7 @@ class ProgramContext:
         """Return a GID's halves, whether it is for RoCE v2, and its interface; or nothing."""
         if (row := self._port.gid_table.rows.get(index)) is None:
             return Reply()
-        interface = 0
-        with suppress(OSError):  # it may have gone
-            interface = socket.if_nametoindex(row.interface)
-        return Reply([*gid_halves(row.gid), row.is_roce_v2, interface])
+        return Reply([*gid_halves(row.gid), row.is_roce_v2, row.interface_index()])
 
     def on_get_async_event(self) -> Reply:
         """Return the oldest event and its subject, without waiting."""

@@ -51,6 +51,7 @@ CONTEXT_PAGE = np.dtype(
         ("tail", "i8"),  # written by the program
         ("head", "i8"),
         ("failed", "i8"),  # 1 once the server has given the context up
+        ("poster", "i8"),  # with a sanitizer, the thread of the newest send
         ("sleepers", "i8", (SLEEPERS,)),  # the origin of a wait for an event, by channel modulo
         ("ring", SUBMISSION, (SUBMISSIONS,)),
         ("bounce", "u1", (STAGE_BYTES,)),

@@ -137,6 +137,10 @@ class ProgramPort(Port):
         self.at_close += [self._unshare_counts, bridge.close]
         self._thread.start()
 
+    def _poster_of(self, owner: int) -> tuple[int, int]:
+        waits = self.waits.get(owner)
+        return int(self.bridge.contexts[owner].pid), waits.poster if waits else 0
+
     def _unshare_counts(self) -> None:
         """Let go of the shared page, whose mapping holds a descriptor."""
         self.faults.calls = self.faults.calls.copy()

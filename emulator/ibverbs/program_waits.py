@@ -30,8 +30,13 @@ class ProgramWaits:
     ) -> None:
         """``qps`` and ``cqs`` are the context's own sets, which change."""
         self._watch, self._shared_cqs, self._qps, self._cqs = watch, shared_cqs, qps, cqs
-        self._sleepers = page.view(layout.CONTEXT_PAGE)["sleepers"][0]
+        self._page = page.view(layout.CONTEXT_PAGE)[0]
         self._stalls = StallClock()
+
+    @property
+    def poster(self) -> int:
+        """The thread of the newest send, if there is a sanitizer."""
+        return int(self._page["poster"])
 
     def _queues(self, engine: RoceEngine) -> tuple[list[int], list[QueueUse]]:
         # The sets lose an entry after the lock is released.
@@ -45,7 +50,7 @@ class ProgramWaits:
         page["is_poller_told"] = 0
         arming, sleeper = ARM_NONE, 0
         if has_channel := shared.channel_fd >= 0:
-            sleeper = int(self._sleepers[shared.channel_fd % layout.SLEEPERS])
+            sleeper = int(self._page["sleepers"][shared.channel_fd % layout.SLEEPERS])
             arming = ARM_SOLICITED if page["solicited_arms"] != shared.solicited_arms else arming
             arming = ARM_NEXT if page["arms"] != shared.arms else arming
         unpolled = int(shared.published - page["head"])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -14,6 +15,13 @@ class GidRow(NamedTuple):
     wire_index: int = 0
     """The index among the link's GIDs of the source that packets carry."""
     is_roce_v2: bool = True
+
+    def interface_index(self) -> int:
+        """Return Linux's number of the interface, or 0 if that has gone."""
+        try:
+            return socket.if_nametoindex(self.interface)
+        except OSError:
+            return 0
 
 
 class GidTable:

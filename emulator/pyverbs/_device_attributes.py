@@ -267,10 +267,12 @@ class GIDEntry:
     ndev_ifindex: int = 0
 
     @classmethod
-    def of(cls, gid: bytes, gid_index: int, port_num: int, gid_type: int) -> GIDEntry:
+    def of(
+        cls, gid: bytes, gid_index: int, port_num: int, gid_type: int, ifindex: int = 0
+    ) -> GIDEntry:
         """The entry of a GID."""
         prefix, interface = (int.from_bytes(half, "little") for half in (gid[:8], gid[8:]))
-        return cls(prefix, interface, gid_index, port_num, gid_type)
+        return cls(prefix, interface, gid_index, port_num, gid_type, ifindex)
 
     def gid_str(self) -> str:
         """The GID in eight groups."""

@@ -101,7 +101,7 @@ def send_record(wr: SendWR, port: Port) -> Any:
     """The WQE of a send work request that ``refuse_send`` has accepted."""
     record = new_records(WQE, 1)[0]
     record.wr_id = signed64(wr.wr_id)
-    record.origin = port.program.post()
+    record.origin = port.program.post_send()
     record.opcode = wr.opcode
     record.send_flags = wr.send_flags
     record.imm = socket.ntohl(wr.imm_data) if wr.opcode in _WITH_IMMEDIATE else wr.imm_data

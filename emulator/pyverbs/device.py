@@ -258,9 +258,9 @@ class Context(Parent):
     def _gid_entry(self, index: int) -> GIDEntry:
         types = e.ibv_gid_type
         gid_type = types.IBV_GID_TYPE_IB if self.port.lid else types.IBV_GID_TYPE_ROCE_V1
-        if self.port.gid_table.rows[index].is_roce_v2:
+        if (row := self.port.gid_table.rows[index]).is_roce_v2:
             gid_type = types.IBV_GID_TYPE_ROCE_V2
-        return GIDEntry.of(self._gid_at(index), index, PORT_NUM, gid_type)
+        return GIDEntry.of(self._gid_at(index), index, PORT_NUM, gid_type, row.interface_index())
 
     def _require_port(self, failed: str, port_num: int) -> None:
         self._require_open(failed)

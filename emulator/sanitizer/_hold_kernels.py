@@ -1,8 +1,8 @@
 """Holds: a send waits until its poster polls, so that the program wins each race for its source.
 
 A hold must not let the program win the race for a target too, so it spoils the targets of READs,
-atomics and SENDs, and watches those of WRITEs. A load from a watched target, or from one in another
-run, goes unseen. So the seed ends some holds of a line that polls late.
+atomics and SENDs, and watches those of WRITEs. It would still let a late peer catch up. So it ends
+when the poster pauses, as a card would be done by then, and the seed ends some of a slow line.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from emulator.sanitizer.state import (
     FIRST_HOLD_NS,
     FIRST_POSTS,
     HOLD_NS,
+    LOOK_NS,
     MAX_HOLDS,
     MAX_LATE_WRITES,
     PROMPT_NS,
@@ -32,7 +33,7 @@ _FREE_HOLDS = 4
 _PARTIAL_RELEASES = 16
 """The polls of a place that let only one signaled send go. Each costs a round trip."""
 _NOT_BEGUN = 1 << 62
-"""The end of a hold until the next turn, which knows the time."""
+"""The end of a hold until a later turn, which knows the time."""
 _MULTIPLIER, _MODULUS = 48271, (1 << 31) - 1
 """Those of C++'s ``minstd_rand``."""
 
@@ -87,7 +88,7 @@ def hold_newest(sanitizer: Sanitizer, qp: Qp, wqe: Wqe, owner: int) -> None:
         qp.held_from, qp.held_until = qp.sq_tail - 1, _NOT_BEGUN
         hold = hold_at(sanitizer.holds, sanitizer.hold_count)
         hold.qpn, hold.owner, hold.origin = qp.qpn, owner, wqe.origin
-        hold.is_partly_released = hold.is_slow = hold.ends = 0
+        hold.is_partly_released, hold.is_slow, hold.ends = 0, 0, _NOT_BEGUN
         sanitizer.hold_count += 1
     place.posts += 1
     if qp.held_until != 0:
@@ -95,7 +96,7 @@ def hold_newest(sanitizer: Sanitizer, qp: Qp, wqe: Wqe, owner: int) -> None:
         if place.posts <= FIRST_POSTS:
             _spoil_targets(sanitizer, qp, 1)
             for index in range(sanitizer.hold_count):  # the program has waited meanwhile
-                hold_at(sanitizer.holds, index).ends = 0
+                hold_at(sanitizer.holds, index).ends = _NOT_BEGUN
 
 
 @kernel
@@ -107,7 +108,7 @@ def _end_hold(sanitizer: Sanitizer, index: int, change: int) -> None:
     place.slow_holds = place.slow_holds + 1 if hold.is_slow and place.posts > FIRST_POSTS else 0
     hold.qpn, hold.owner, hold.origin = last.qpn, last.owner, last.origin
     hold.is_partly_released, hold.is_slow = last.is_partly_released, last.is_slow
-    hold.ends = last.ends
+    hold.ends, hold.looks = last.ends, last.looks
     sanitizer.hold_count -= 1
 
 
@@ -129,7 +130,7 @@ def _release_first(sanitizer: Sanitizer, hold: Hold, qp: Qp) -> bool:
         flags = wqe_at(qp.sq, position % qp.sq_size).send_flags
         if qp.sq_sig_all or flags & SendFlags.SIGNALED.value:
             qp.held_from, qp.held_until = position + 1, _NOT_BEGUN
-            hold.is_partly_released, hold.ends = 1, 0
+            hold.is_partly_released, hold.ends = 1, _NOT_BEGUN
             place.partial_releases += 1
             return True
     return False
@@ -158,22 +159,29 @@ def _ends_early(sanitizer: Sanitizer, hold: Hold) -> bool:
 
 
 @kernel
+def _has_paused(sanitizer: Sanitizer, hold: Hold) -> bool:
+    return bool(hold.looks >= 0 and call(sanitizer.has_paused, hold.qpn, hold.owner, hold.looks, 0))
+
+
+@kernel
 def time_holds(sanitizer: Sanitizer) -> None:
-    """Give new holds their end, spoil the targets of slow ones, and end those without a poll."""
+    """Give new holds their end, look at slow ones, and end those without a poll."""
     now = nic_at(sanitizer.nic, 0).now
     for index in range(sanitizer.hold_count - 1, -1, -1):
         hold = hold_at(sanitizer.holds, index)
         qp = qp_of(sanitizer, hold.qpn)
         place = place_of(sanitizer, hold.origin)
         is_new_line = place.posts <= FIRST_POSTS and place.vain_holds == 0
-        hold.ends = hold.ends or now + (FIRST_HOLD_NS if is_new_line else HOLD_NS)
-        if now >= hold.ends or qp.held_until == 0 or qp.in_use == 0:
+        is_due, has_gone = now >= qp.held_until, qp.held_until == 0 or qp.in_use == 0
+        if is_due and hold.ends == _NOT_BEGUN:  # the post's turn may have waited for a peer
+            hold.ends = now + (FIRST_HOLD_NS if is_new_line else HOLD_NS)
+        if now >= hold.ends or has_gone or (is_due and _has_paused(sanitizer, hold)):
             if place.vain_holds == _FREE_HOLDS:
                 sanitizer.holds_from = spend_delay(sanitizer.holds_from, now, HOLD_NS)
             _end_hold(sanitizer, index, 1)
-        elif now >= qp.held_until and _ends_early(sanitizer, hold):
+        elif is_due and _ends_early(sanitizer, hold):
             _end_hold(sanitizer, index, 0)
-        elif now >= qp.held_until and _spoil_targets(sanitizer, qp, 0):
-            qp.held_until = hold.ends
-        elif now >= qp.held_until or qp.held_until == _NOT_BEGUN:
-            qp.held_until = min(now + PROMPT_NS, hold.ends)
+        elif is_due and (hold.looks >= 0 or _spoil_targets(sanitizer, qp, 0)):
+            qp.held_until, hold.looks = min(now + LOOK_NS, hold.ends), hold.looks + 1
+        elif is_due or qp.held_until == _NOT_BEGUN:
+            qp.held_until, hold.looks = min(now + PROMPT_NS, hold.ends), -1

@@ -15,8 +15,9 @@ from emulator.roce.state import ADDRESS_MASK, OWNER_SHIFT, RQE
 from emulator.sanitizer import _late_kernels as late
 from emulator.sanitizer import _step_kernels as steps
 from emulator.sanitizer import state
+from emulator.sanitizer.pauses import PauseClock
 from emulator.wire.gid import gid_of_halves
-from kvlane.kernels.native.calls import PROTOTYPE
+from kvlane.kernels.native.calls import PROTOTYPE, Callbacks
 from kvlane.kernels.native.records import NULL, Address, Function
 from kvlane.transport.verbs.enums import QpState, QpType, WrOpcode
 from kvlane.transport.verbs.records import new_records
@@ -62,8 +63,12 @@ class NicSanitizer:
         on_mistake: Address[Function],
         on_hold: Address[Function],
         seed: int,
+        poster_of: Callable[[int], tuple[int, int]],
     ) -> None:
-        self._engine = engine
+        """``poster_of`` returns the process and the thread of an owner's newest post."""
+        self._engine, self._poster_of = engine, poster_of
+        self._pauses: dict[int, PauseClock] = {}
+        self._callbacks = Callbacks()
         self._tables = {
             "places": new_records(state.PLACE, state.PLACES),
             "pieces": new_records(state.PIECE, state.MAX_PIECES),
@@ -80,6 +85,7 @@ class NicSanitizer:
         fields = {name: table.ctypes.data for name, table in self._tables.items()}
         fields |= memory._asdict() | {"nic": engine.address, "on_mistake": on_mistake}
         fields |= {"on_hold": on_hold, "random": Random(seed).getrandbits(31)}
+        fields["has_paused"] = self._callbacks.add(self._has_paused)
         for name, value in fields.items():
             self._record[name] = value
         self.address: Address[state.Sanitizer] = Address(self._records.ctypes.data)
@@ -92,6 +98,12 @@ class NicSanitizer:
     def obey(self, order: state.Order, start: int, detail: int = ADDRESS_MASK) -> int:
         """Carry out an order. By default a range is all memory of the owner in ``start``."""
         return int(self._obey(self.address, order, start, detail))
+
+    def _has_paused(self, qpn: int, owner: int, earlier_looks: int, _: int) -> int:
+        index = qpn % len(self._engine.qps.table)
+        if not earlier_looks:
+            self._pauses[index] = PauseClock(*self._poster_of(owner))
+        return self._pauses[index].has_paused()
 
     def held_sends(self, qp: Any) -> list[HeldSends]:
         """Describe the hold of a ``QP`` record whose earlier sends are complete."""

@@ -11,7 +11,9 @@ from kvlane.kernels.native.rawmem import accessor
 from kvlane.kernels.native.records import Address, Function, dtype_of
 
 HOLD_NS = 20_000_000
-"""A send waits so long for its poster's next poll."""
+"""A send waits so long for its poster's next poll, unless the poster pauses."""
+LOOK_NS = 1_000_000
+"""The time between two looks at such a poster."""
 PROMPT_NS = 100_000
 """A hold that lasts longer spoils its targets, since a card might have written them by then."""
 FIRST_POSTS = 16
@@ -86,6 +88,7 @@ class Sanitizer:
     has_fault: Address[int]  # not 0 while those may have failed to read; or NULL
     on_mistake: Address[Function]  # (Mistake, Step, QP number, detail)
     on_hold: Address[Function]  # (QP number, whether to wait): have the peer spoil its targets
+    has_paused: Address[Function]  # (QP number, owner, earlier looks since the newest post)
     random: int  # state of the generator that ends holds early
     places: Address[Place]
     pieces: Address[Piece]  # those of the send that is being checked
@@ -135,7 +138,8 @@ class Hold:
     origin: int
     is_partly_released: int
     is_slow: int
-    ends: int  # 0 until the next turn
+    looks: int  # at the poster since its newest post, or -1 until the targets are spoilt
+    ends: int
 
 
 class LateWrite:

@@ -25,5 +25,5 @@ def test_no_mistake_is_hidden_and_no_correct_program_is_blamed(run, seeds):
 
 @pytest.mark.slow
 def test_the_seed_lets_some_writes_of_a_slow_loop_land_early(run):
-    turn = ["fill b0 1", "write a0 0", "pause a0 3000", "expect b0 1", "poll a0 1"]
+    turn = ["fill b0 1", "write a0 0", "pause a0 1000", "expect b0 1", "poll a0 1"]
     assert run(["size a0 64", "fill a0 7", *turn * 100], sanitize=True) == (WRONG_DATA, [])

@@ -6,6 +6,7 @@
 #include <dlfcn.h>
 #include <rdma/rdma_cma.h>
 #include <stdbool.h>
+#include <time.h>
 
 enum { WRONG_DATA = 9, KIB = 1024, TRIES = 2000 };
 
@@ -356,6 +357,52 @@ void late_parse_of_overlapping_reads(void)
     done(&b, 1);
     done(&a, 1);
     require(a.memory, KIB, 7);
+}
+
+/* A peer that comes while the poster has paused without a poll. */
+
+static void go_on(bool is_busy)
+{
+    for (clock_t start = clock(); is_busy && clock() - start < CLOCKS_PER_SEC / 20;) {}
+    usleep(is_busy ? 0 : 80000);
+}
+
+static void clear_target(bool is_busy)
+{
+    fill(&a, 0, KIB, 7);
+    CHECK(!post(&a, WR(RDMA_WRITE, AT(b, 0)), part(&a, 0, KIB)));
+    go_on(is_busy);
+    fill(&b, 0, wrong ? KIB : 0, 0);
+    done(&a, 1);
+    require(b.memory, KIB, 7);
+}
+
+void late_clear_after_a_sleep(void) { clear_target(false); }
+void late_clear_after_work(void) { clear_target(true); }
+
+void late_source_of_a_read(void)
+{
+    fill(&b, 0, wrong ? 0 : KIB, 7);
+    CHECK(!post(&a, WR(RDMA_READ, AT(b, 0)), part(&a, 0, KIB)));
+    go_on(false);
+    fill(&b, 0, KIB, 7);
+    done(&a, 1);
+    require(a.memory, KIB, 7);
+}
+
+void late_receive_of_a_datagram(void)
+{
+    open_pair(&a, &b, IBV_QPT_UD);
+    struct ibv_ah_attr path = path_to(&b);
+    struct ibv_send_wr send = WR(SEND, .wr.ud = {ibv_create_ah(a.pd, &path), b.qp->qp_num, QKEY});
+
+    fill(&a, 0, 100, 7);
+    CHECK(wrong || !expect(&b, 0, part(&b, 0, KIB)));
+    CHECK(!post(&a, send, part(&a, 0, 100)));
+    go_on(false);
+    CHECK(!expect(&b, 0, part(&b, wrong ? 0 : KIB, KIB)) && !post(&a, send, part(&a, 100, 100)));
+    done(&b, 1);
+    require(b.memory + sizeof(struct ibv_grh), 100, 7);
 }
 
 /* Relaxed ordering. The right twin has an ordinary region. */

@@ -18,16 +18,21 @@ from tests.support.rdma.races import WRONG_DATA
 from tests.support.rdma.verbs_checks import build_program
 
 SIZES = (9, 64, 1000, 4096, 4097, 20_000, 64 << 10)
-PAUSES_US = (0, 0, 200, 1000, 5000)
+PAUSES_US, LONG_PAUSE_US = (0, 0, 200, 1000), 60_000
+"""A long pause ends the hold of a send, as a card has long sent it by then."""
 MISTAKES = {
     "changes its source": ("send", "write", "read"),
     "changes its target": ("send", "write", "read"),
     "expects the new bytes early": ("send", "write", "read"),
-    "expects the old bytes late": ("send", "read"),
+    "expects the old bytes late": ("send", "write", "read"),
+    "fills its source late": ("send", "write", "read"),
     "shares a target": ("send", "write", "read"),
     "lacks a fence": ("read",),
 }
-"""Each with the operations that it concerns. Correct programs poll the old bytes of a WRITE."""
+"""Each with the operations that it concerns."""
+LATE = ("changes its target", "expects the old bytes late", "fills its source late")
+UNSEEN = {("expects the old bytes late", "write"), ("fills its source late", "read")}
+"""Only the order of arrival shows these, which a hold decides until its poster pauses."""
 QUEUE_PAIRS = ("connection a0 0", "connection a0 0", "connection a0 1", "datagrams a0 0")
 """The last word says whether the receive queue is shared."""
 SPARE = 15
@@ -48,7 +53,10 @@ def _batch(rng, mistake, value, operations, sizes):
         into, new = chosen if is_sharing else slot, value + slot
         giver, taker = (peer, own) if kind == "read" else (own, peer)
         source, target = f"{giver}{slot}", f"{taker}{into}"
-        before += [f"fill {source} {new}"] + [f"receive {target}"] * (kind == "send")
+        is_unfilled = mistake == "fills its source late" and slot == chosen
+        before += [f"fill {source} {3 if is_unfilled else new}"] + [f"receive {target}"] * (
+            kind == "send"
+        )
         before.insert(len(before) - rng.randrange(2), f"fill {target} 1")
         posts.append(f"read {target} {slot}" if kind == "read" else f"{kind} {source} {slot}")
         after.append(f"expect {target} {new}")
@@ -56,6 +64,7 @@ def _batch(rng, mistake, value, operations, sizes):
             continue
         wrong = {
             "changes its source": f"fill {source} 2",
+            "fills its source late": f"fill {source} {new}",
             "changes its target": f"fill {target} 2",
             "expects the new bytes early": f"expect {target} {new}",
             "expects the old bytes late": f"expect {target} 1",
@@ -66,7 +75,10 @@ def _batch(rng, mistake, value, operations, sizes):
             after.append(f"expect {peer}{SPARE} {new}")
     polls = [f"poll {own}0 {len(posts)}", f"poll {peer}0 {kinds.count('send')}"]
     rng.shuffle(polls)
-    pause = [f"pause a0 {us}"] if (us := rng.choice(PAUSES_US)) else []
+    us, may_be_long = rng.choice(PAUSES_US), not mistake or mistake in LATE
+    if (mistake, kinds[chosen]) in UNSEEN or (may_be_long and rng.random() < 0.1):
+        us = LONG_PAUSE_US
+    pause = [f"pause a0 {us}"] if us else []
     return [*before, *posts, *pause, *filter(None, [wrong]), *polls, *after]
 
 

@@ -75,6 +75,8 @@ void kv_sanitize_send(struct kv_context *context, struct kv_qp *qp, struct kv_wq
     else if (!kv_fetches(work->opcode) && work->num_sge && work->length > KV_EXEMPT_BYTES)
         work->posted_sum = sum_payload(context, work);
     if (work->num_sge) {
+        if (!pthread_equal(LOAD(context->holder), pthread_self()))
+            STORE(context->page->poster, gettid());
         STORE(context->holder, pthread_self());
         STORE(context->may_release, true);
     }

@@ -228,7 +228,7 @@ def test_the_gid_is_told_alike_in_every_way(context: Context) -> None:
     entry, _ = context.query_gid_table(16)
     assert entry.gid_str() == gid
     assert entry == context.query_gid_ex(1, 0)
-    assert (entry.gid_index, entry.port_num) == (0, 1)
+    assert (entry.gid_index, entry.port_num, entry.ndev_ifindex) == (0, 1, 1)  # loopback
     assert entry.gid_type == ibv_gid_type.IBV_GID_TYPE_ROCE_V2
     assert context.query_gid_type(1, 0) == ibv_gid_type_sysfs.IBV_GID_TYPE_SYSFS_ROCE_V2
 
