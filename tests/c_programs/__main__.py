@@ -19,7 +19,6 @@ from tests.support.repository import ROOT
 PAGE = ROOT / "docs/reference/rdma-programs-tested.md"
 _BEGIN, _END = "<!-- make c-programs writes from here -->", "<!-- to here -->"
 _HEADS = ("program", "version", "client on A", "client on B", "MB received", "packets dropped")
-_ALIKE = ("ibverbs-utils", "perftest", "ucx-utils")
 
 
 class RowResult(NamedTuple):
@@ -40,18 +39,6 @@ def _cells(row: ProgramRow, runs: list[ProgramRun]) -> list[str]:
     ]
 
 
-def _commands() -> Iterator[list[str]]:
-    """The commands; of a package with many alike ones, only the first for each profile."""
-    places = {"port": "PORT", "wheel_python": "python", "conda": "PREFIX", "keys": "KEYS"}
-    shown: dict[object, ProgramRow] = {}
-    for row in ROWS:
-        if "," not in row.name and row.to_server_bytes + row.to_client_bytes:
-            shown.setdefault((row.package, row.like) if row.package in _ALIKE else row.name, row)
-    for row in shown.values():
-        parts = (row.command, row.server, row.client)
-        yield [f"`{part}`".format(**places) if part else "" for part in parts]
-
-
 def _programs(results: Sequence[RowResult]) -> Iterator[list[str]]:
     """One line for each program, with its variants, and each ending that is not the good one."""
     variants = defaultdict[tuple[str, str], list[str]](list)
@@ -68,7 +55,6 @@ def _write_page(results: Sequence[RowResult]) -> None:
     parts = (
         f"{text[: text.index(_BEGIN)]}{_BEGIN}\n",
         markdown_table(("program", "version", "runs"), list(_programs(results))),
-        markdown_table(("command", "the server adds", "the client adds"), list(_commands())),
         text[text.index(_END) :],
     )
     PAGE.write_text("\n".join(parts))

@@ -114,12 +114,6 @@ def _merged_module(runs: Sequence[ModuleRun], tests: Mapping[str, Outcome]) -> M
 
 
 def _markdown(subject: Subject, runs: Sequence[ModuleRun]) -> Iterator[str]:
-    yield from ("", "| module | passed | skipped | failed |", "| --- | ---: | ---: | ---: |")
-    for run in runs:
-        passed, skipped, failed = (len(run.of(o)) for o in (PASSED, SKIPPED, FAILED))
-        yield f"| {run.module} | {passed} | {skipped} | {failed} |"
-    counted = count(runs)
-    yield f"| **all** | **{counted.passed}** | **{counted.skipped}** | **{counted.failed}** |"
     yield from ("", "| skipped | tests | why |", "| --- | ---: | --- |")
     whys = {allowed.name: allowed.why for allowed in subject.skips}
     for name, reasons in _skips_by_name(subject, runs).items():

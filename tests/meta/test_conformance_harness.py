@@ -458,7 +458,7 @@ def test_tables_are_put_between_the_marks(tmp_path: Path) -> None:
     assert text.startswith(f"before\n{begin}\n")
     assert text.endswith(f"{end}\n{other}\n")
     assert "old" not in text
-    assert "| fake | 2 | 1 | 0 |" in text
+    assert "2 passed, 0 failed, 1 skipped" in text
     assert "| XRC | 1 | extended reliable connections" in text
     document.write_text("no marks\n")
     with pytest.raises(ValueError, match="no lines"):
@@ -466,17 +466,17 @@ def test_tables_are_put_between_the_marks(tmp_path: Path) -> None:
 
 
 @each_subject
-def test_the_document_has_a_good_result_of_every_module(subject: Subject) -> None:
+def test_the_document_has_a_good_result_of_the_whole_suite(subject: Subject) -> None:
     text = DOCUMENT.read_text()
     begin, end = report.marks(subject)
     assert re.search(
         rf"^\| `{subject.name}` .* at least {subject.floor} of the {TOTAL} ", text, re.M
     )
     block = text[text.index(begin) : text.index(end)]
-    rows = re.findall(r"^\| (\w+) \| (\d+) \| (\d+) \| (\d+) \|$", block, re.M)
-    assert [row[0] for row in rows] == list(MODULES)
-    passed, skipped, failed = (sum(int(row[column]) for row in rows) for column in (1, 2, 3))
-    assert f"{subject.name}: {passed} passed, {failed} failed, {skipped} skipped" in block
+    found = re.search(rf"{subject.name}: (\d+) passed, (\d+) failed, (\d+) skipped", block)
+    assert found is not None
+    passed, failed, skipped = map(int, found.groups())
+    assert sum(map(int, re.findall(r"^\| [^|]+ \| (\d+) \|", block, re.M))) == skipped
     assert passed >= subject.floor
     assert passed + skipped >= TOTAL
     assert failed == 0

@@ -2,6 +2,19 @@
 
 It splits each request's chain into rows of blocks. A model of hazards by age, fitted online to past
 rows, gives the value of keeping each row. The kernels are in ``_reuse_*``.
+
+Simpler designs lose hits:
+
+- Life tables for a dozen classes, without shrinkage, are no better than ``mq``.
+- Independent hazards for each stratum learn too slowly from an hour's trace.
+- Smoothing without rescaling to the observed events lets hazards and effects drift apart.
+- If only its last block identifies a row, a document with a new question looks new.
+- A branch is no reuse of the whole row, because most branches share only a short prefix.
+- With a ring of records that only overwrites, large caches forget rows before they return.
+- The last pause predicts less than the mean of the pauses.
+- Equal weights for all records lose hits while a new kind of traffic is in the minority.
+
+Repositioning all rows after each fit is slower, and gains nothing.
 """
 
 from __future__ import annotations
