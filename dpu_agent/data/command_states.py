@@ -2,8 +2,7 @@
 
 A state and an input select a rule: the next state and the actions to run. The last action may
 return the next input. A state ignores the inputs that it does not list. The compiled loop runs
-these rules from ``TABLE``, in ``_command_kernels.advance``. After an edit, run
-``scripts/draw-command-states``.
+these rules from ``TABLE``, in ``_command_kernels.advance``.
 """
 
 from __future__ import annotations

@@ -4,9 +4,8 @@
     batch   = header (128) | entry (96) x entry_count | zeros to a page | payload, padded | ...
 
 Numbers are little-endian; everything begins at a multiple of ``PAGE_BYTES``. The dtypes are the
-single source of the format, which docs/internals/segment-log.md draws.
-Nothing here does I/O, and nothing
-that is parsed is believed before its checksum is right.
+single source of the format, which docs/internals/segment-log.md explains. Nothing here does I/O,
+and nothing that is parsed is believed before its checksum is right.
 """
 
 from __future__ import annotations

@@ -40,14 +40,17 @@ def _cells(row: ProgramRow, runs: list[ProgramRun]) -> list[str]:
 
 
 def _programs(results: Sequence[RowResult]) -> Iterator[list[str]]:
-    """One line for each program, with its variants, and each ending that is not the good one."""
+    """Programs with their variants, and each ending that is not good. Equal ones share a line."""
     variants = defaultdict[tuple[str, str], list[str]](list)
     for name, version, endings in results:
         program, _, variant = name.partition(", ")
         others = sorted({each.value for each in endings} - {ProgramEnding.WELL.value})
         note = f" ({' or '.join(others)})" if others else ""
         variants[program, version].append(f"{variant or 'plain'}{note}")
-    return ([*program, "; ".join(texts)] for program, texts in variants.items())
+    alike = defaultdict[tuple[str, str], list[str]](list)
+    for (program, version), texts in variants.items():
+        alike[version, "; ".join(texts)].append(program)
+    return ([", ".join(programs), *cells] for cells, programs in alike.items())
 
 
 def _write_page(results: Sequence[RowResult]) -> None:

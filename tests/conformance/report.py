@@ -114,11 +114,9 @@ def _merged_module(runs: Sequence[ModuleRun], tests: Mapping[str, Outcome]) -> M
 
 
 def _markdown(subject: Subject, runs: Sequence[ModuleRun]) -> Iterator[str]:
-    yield from ("", "| skipped | tests | why |", "| --- | ---: | --- |")
-    whys = {allowed.name: allowed.why for allowed in subject.skips}
+    yield from ("", "| skipped for lack of | tests |", "| --- | ---: |")
     for name, reasons in _skips_by_name(subject, runs).items():
-        tests = sum(len(group) for group in reasons.values())
-        yield f"| {name} | {tests} | {whys.get(name, '')} |"
+        yield f"| {name} | {sum(len(group) for group in reasons.values())} |"
     yield from ("", f"`{summary(subject, runs)}`", "")
 
 

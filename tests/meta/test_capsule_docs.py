@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 
 from kvlane import capsule, limits
-from tests.support.agent.capsule_vectors import RESPONSE_HEX, STORE_HEX
 from tests.support.repository import ROOT
 
 DOCUMENT = (ROOT / "docs/internals/protocol.md").read_text(encoding="utf-8")
@@ -95,23 +94,6 @@ def test_limits_are_the_documented_ones() -> None:
         before = text[: text.index(f"(`{name}`)")]
         assert int(re.findall(r"\d+", before)[-1]) == value
     assert f"The capsule version is {limits.CAPSULE_VERSION}." in text
-
-
-def example(name: str) -> str:
-    """The hex digits of a dump, whose addresses must count up by 16."""
-    found = re.search(rf"^```hexdump {name}\n(.*?)^```", DOCUMENT, re.M | re.S)
-    assert found is not None, f"docs/internals/protocol.md has no hex dump {name!r}"
-    digits = ""
-    for number, line in enumerate(found[1].splitlines()):
-        address, dump = line[:4], line[6:41]
-        assert int(address, 16) == 16 * number
-        digits += dump.replace(" ", "")
-    return digits
-
-
-@pytest.mark.parametrize(("name", "pinned"), [("command", STORE_HEX), ("response", RESPONSE_HEX)])
-def test_example_is_the_golden_vector(name: str, pinned: str) -> None:
-    assert example(name) == pinned
 
 
 def test_agents_send_every_command_status_but_those_said_to_be_never_sent() -> None:

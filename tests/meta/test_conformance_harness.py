@@ -459,7 +459,7 @@ def test_tables_are_put_between_the_marks(tmp_path: Path) -> None:
     assert text.endswith(f"{end}\n{other}\n")
     assert "old" not in text
     assert "2 passed, 0 failed, 1 skipped" in text
-    assert "| XRC | 1 | extended reliable connections" in text
+    assert "| XRC | 1 |" in text
     document.write_text("no marks\n")
     with pytest.raises(ValueError, match="no lines"):
         report.write_document(document, DROP_IN, [run])

@@ -1,4 +1,17 @@
-"""``network``: kvlane over TCP between network namespaces, beside other stores and a socket."""
+"""``network``: kvlane over TCP between network namespaces, beside other stores and a socket.
+
+- Servers run on one half of the processors, and clients on the other. On an impaired link, each
+  store first runs for 2 s in each direction.
+- A turn stores new keys for 0.1 s, and then retrieves for as long. Untimed calls come first,
+  because TCP's window shrinks in a pause. The bytes of the last call are compared.
+- The best store is the better of Valkey and memcached in each round. The bare socket has a ring of
+  memory, without keys or checks.
+- Rows that end in ``-cpu`` have the processor time of clients and servers. With a delay, they lack
+  the part of Linux's receive path that runs in the delaying process.
+- A request of the rows ``chat`` and ``members`` is a match, a retrieve and a store. ``members`` has
+  three nodes beside three sharded Valkeys, all on the same processors, and whole conversations of
+  600 blocks of 2 MiB. Its requests go to the nodes in turn.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,18 @@
-"""One seed's story: hosts write through all kinds of faults; then the claims are checked."""
+"""One seed's story: hosts write through all kinds of faults; then the claims are checked.
+
+The faults overlap: kills, power failures, pauses, partitions, clock skew, lost, damaged and cloned
+disks, restores, and outages of etcd. Fewer disks lose data than there are replicas. The claims are:
+
+- No acknowledged write, commit, hold or fork is lost, and no commit counts twice.
+- After one crash amid commits, moves, reverts, forks and drops, each conversation has what its
+  writer has last committed or read.
+- No node removes a commit that would then lie on fewer disks than there are replicas.
+- Nothing whose deletion or drop was confirmed returns, except by an operator's restore.
+- An overwritten key reads as old or new, and in the end as the same on all nodes.
+- Replicas lie on as many machines as possible. Each missing replica shows as a condition, and one
+  silent node stops no writer.
+- With etcd, a read has all acknowledged commits, and one Store "only if absent" wins.
+"""
 
 from __future__ import annotations
 
