@@ -26,6 +26,7 @@ DOCS = ROOT / "docs"
 INTERNALS = DOCS / "internals"
 MANUAL = [ROOT / "README.md", *sorted([*DOCS.glob("*.md"), *DOCS.glob("reference/*.md")])]
 PACKAGES = "kvlane", "kvlane_tools", "host_driver", "dpu_agent", "emulator"
+MAX_WORDS = 80_000
 TARGETS = re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.M)
 
 
@@ -116,6 +117,20 @@ def test_the_manual_links_to_each_page_of_the_reference() -> None:
     pages = {ROOT / "README.md", *DOCS.glob("*.md")} - {DOCS / "README.md"}
     linked = [documents.pages_linked(page.read_text(), page, folder) for page in pages]
     assert set().union(*linked) == set(folder.glob("*.md"))
+
+
+def word_count(text: str) -> int:
+    """The words of a page as ``tr -d '|' | wc -w`` counts them, so without the bars of tables."""
+    return len(text.replace("|", "").split())
+
+
+def test_the_docs_stay_within_their_limit_of_words() -> None:
+    total = sum(word_count(path.read_text()) for path in DOCUMENTS if DOCS in path.parents)
+    assert 0 < total <= MAX_WORDS, "say fewer things in docs/, but squeeze no sentence"
+
+
+def test_control_words() -> None:
+    assert word_count("# A page\n\n| one | two cells |\n") == 6
 
 
 def test_no_file_names_a_missing_page() -> None:
