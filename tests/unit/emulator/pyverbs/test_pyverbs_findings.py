@@ -4,6 +4,7 @@ import json
 import signal
 import subprocess
 import sys
+import time
 from contextlib import closing
 
 import pytest
@@ -17,6 +18,7 @@ from emulator.pyverbs import libibverbs_enums as e
 from emulator.pyverbs import mem_alloc
 from emulator.pyverbs.mr import MR
 from emulator.pyverbs.wr import SGE, SendWR
+from emulator.sanitizer.state import FIRST_HOLD_NS
 from tests.support.programs import environment
 from tests.support.rdma.pyverbs_endpoints import ALL_ACCESS, connected, poll
 from tests.support.waiting import wait_until
@@ -56,6 +58,16 @@ def test_a_changed_buffer_is_reported_with_the_line_of_its_post(ends):
         poll(client.cq)
         assert kinds() == ["changed_buffer"] * is_wrong
     assert acts()["posted"].endswith(f"{__file__}:{line}")
+
+
+def test_a_held_write_lands_while_its_poster_sleeps(ends):
+    client, server = ends
+    client.mr.write(b"new" * 20, 60)
+    client.qp.post_send(request(e.IBV_WR_RDMA_WRITE, client, server.mr, 60))
+    time.sleep(0.8 * FIRST_HOLD_NS / 1e9)
+    server.mr.write(bytes(60), 60)
+    poll(client.cq)
+    assert server.mr.read(60, 0) == bytes(60)
 
 
 def test_a_change_after_an_older_completion_is_reported(ends):
