@@ -282,7 +282,8 @@ def unpin(store: StoreArrays, connection: Connection, command: Command) -> None:
     nbytes = hits = 0
     for i in range(count):
         result = results[positions[i]]
-        nbytes += as_int(result.length)
+        if result.status == _OK:  # a frame that was too long for its buffer has a length too
+            nbytes += as_int(result.length)
         if not unchanged[i]:
             result.status = KeyStatus.ABORTED.value
             result.length = result.checksum = result.generation = 0

@@ -398,7 +398,7 @@ def publish(
             right[right_count] = held[i]
             sums[right_count] = as_int(result.checksum)
             right_count += 1
-            nbytes += as_int(result.length)
+            nbytes += as_int(descriptor_of(command, i).length)  # before any pipeline
     misused = batches.abort(store, wrong[:wrong_count])
     if misused >= 0:
         fail(connection, Trouble.STORE_MISUSE.value, wrong[misused])
