@@ -53,10 +53,11 @@ class AgeClock:
 
     def read_s(self, now_ns: int) -> int:
         """Return the second at a monotonic time."""
-        return (now_ns + self._offset_ns) // _SECOND_NS
+        return (now_ns + self.offset_ns) // _SECOND_NS
 
     @property
-    def _offset_ns(self) -> int:
+    def offset_ns(self) -> int:
+        """The difference to the monotonic clock."""
         return int(self._record["clock_offset_ns"][0])
 
     @property
@@ -67,7 +68,7 @@ class AgeClock:
     def follow(self, wall_ms: int, now_ns: int, least_s: int = 0) -> None:
         """Move on to the wall clock, or to ``least_s`` if that is later. One thread may call."""
         wall_offset_ns = wall_ms * 1_000_000 - now_ns
-        offset_ns = max(self._offset_ns, wall_offset_ns, least_s * _SECOND_NS - now_ns)
+        offset_ns = max(self.offset_ns, wall_offset_ns, least_s * _SECOND_NS - now_ns)
         self._record["clock_offset_ns"] = offset_ns
         self._record["clock_lead_s"] = round((offset_ns - wall_offset_ns) / _SECOND_NS)
 
@@ -79,7 +80,7 @@ class AgeClock:
     def from_wall(self, stored_s: ArrayLike, now_ns: int) -> Seconds:
         """Do the reverse. A block from the future counts as new, if this clock runs."""
         theirs = np.asarray(stored_s, np.int64)
-        if not self._offset_ns:
+        if not self.offset_ns:
             return theirs
         ours = np.minimum(theirs + self.lead_s, self.read_s(now_ns))
         return np.where(theirs == UNDATED, UNDATED, ours)

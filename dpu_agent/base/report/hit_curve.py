@@ -7,7 +7,7 @@ from dpu_agent.base.report.units import bytes_text
 UNBOUNDED = "unbounded"
 """The name of the largest capacity in a ``HitCurve``. The others are multiples of the agent's."""
 MISS_CAUSES = {
-    "never_seen": "never seen",
+    "never_seen": "new or forgotten",
     "evicted": "evicted",
     "deleted": "deleted",
     "not_admitted": "not admitted",

@@ -29,7 +29,6 @@ from kvlane.kernels.native.records import Address
 
 _OK, _NOT_FOUND = int(KeyStatus.OK), int(KeyStatus.NOT_FOUND)
 _STORED = (_OK, int(KeyStatus.EXISTS), int(KeyStatus.NOT_PERSISTENT))
-_REFUSED = (int(KeyStatus.NO_SPACE), int(KeyStatus.BAD_LENGTH))
 _NO_EVENT = -1
 # No product or sum exceeds 63 bits, so that the same arithmetic runs interpreted.
 _GOLDEN = 0x61C88647
@@ -83,7 +82,7 @@ def _event_of(command: Command, row: int) -> int:
         return Event.RETRIEVE_MISS.value if status == _NOT_FOUND else Event.RETRIEVE_HIT.value
     if status in _STORED:
         return int(as_int(result.length) << EVENT_BITS | Event.STORED.value)
-    return Event.NOT_ADMITTED.value if status in _REFUSED else _NO_EVENT
+    return _NO_EVENT if status == KeyStatus.ABORTED.value else Event.NOT_ADMITTED.value
 
 
 @kernel

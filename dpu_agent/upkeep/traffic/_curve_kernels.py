@@ -11,10 +11,11 @@ from typing import Any
 from dpu_agent.data.sampling.rings import EVENT_BITS, RANK_BITS, Event
 from kvlane.kernels.jit import kernel
 
-LOG_COLUMNS = 3
-FINGERPRINT, ROOM, LABEL = range(LOG_COLUMNS)
+LOG_COLUMNS = 4
+FINGERPRINT, ROOM, LABEL, STORED_NS = range(LOG_COLUMNS)
 """The columns of the log. A room is 0 in a gap, and negative for a block that was not admitted.
-The index names a gap only for a deleted block."""
+The index names a gap only for a deleted block. A block whose STORE was not seen has the time of its
+first use."""
 CACHE_COLUMNS = 4
 CAPACITY, USED, KEYS, OLDEST = range(CACHE_COLUMNS)
 """The columns of a cache."""
@@ -95,12 +96,15 @@ def follow(
         if event in _MISSES:  # its STORE is the use
             continue
         place = _place_of(index, log, events[at, 1])
-        room = events[at, 2] >> EVENT_BITS or abs(log[index[place], ROOM]) or usual_room
+        new_room = events[at, 2] >> EVENT_BITS
+        room = new_room or abs(log[index[place], ROOM]) or usual_room
         _remove(caches, log, index[place])
         if event != Event.DELETED.value:
             sign = -1 if event == Event.NOT_ADMITTED.value else 1
             _append(caches, log, end, events[at, 1], sign * room)
             log[end, LABEL] = events[at, 3] or log[index[place], LABEL]
+            is_new = new_room != 0 or index[place] == 0
+            log[end, STORED_NS] = events[at, 0] if is_new else log[index[place], STORED_NS]
             index[place] = end
             end += 1
     return end

@@ -12,6 +12,7 @@ from dpu_agent.base.counters import FigureGroup, Gauge, Values
 from dpu_agent.base.interface import AgentStats
 from dpu_agent.base.supervisor import Loop
 from dpu_agent.control.server import AddService
+from dpu_agent.core.block_ages import AgeLimits
 from dpu_agent.core.feature import AgentParts, Feature
 from dpu_agent.data.counting import Words
 from dpu_agent.data.sampling.key_ring import fingerprints_of
@@ -43,8 +44,9 @@ class Traffic(Feature):
         ),
         Gauge(
             "miss_cause_ratio",
-            "part of the lacked blocks that was `never_seen`, `evicted`, `deleted`, "
-            "`not_admitted`, or stored but `not_loaded`",
+            "part of the lacked blocks that was `never_seen` (new, or forgotten as after a "
+            "restart), `evicted`, `deleted` (also by age), `not_admitted`, or stored but "
+            "`not_loaded`",
             label="cause",
         ),
     )
@@ -52,7 +54,9 @@ class Traffic(Feature):
     def __init__(self, parts: AgentParts) -> None:
         super().__init__(parts)
         self._lowest = parts.blocks.stores[-1]
-        self._curve = HitCurve(self._lowest.shape)
+        ages_s = parts.config().max_ages_s()
+        limits = AgeLimits(parts.sources, ages_s).of_owners if ages_s else None
+        self._curve = HitCurve(self._lowest.shape, limits)
         self._capacity_bytes = self._measure_capacity()
         self._noted: deque[Words] = deque(maxlen=_MOST_BATCHES)
         self._service = TrafficService(parts)
@@ -105,7 +109,9 @@ class Traffic(Feature):
         batches = [ring.take().reshape(-1, EVENT_WORDS) for ring in self.parts.agent.lanes.samples]
         while self._noted:
             batches.append(self._noted.popleft())
-        self._curve.follow(np.concatenate(batches), self._capacity_bytes, self._lowest.usual_bytes)
+        events = np.concatenate(batches)
+        events[:, 0] += self.parts.blocks.ages.clock.offset_ns
+        self._curve.follow(events, self._capacity_bytes, self._lowest.usual_bytes)
 
     async def _keep_measuring(self) -> None:
         """The room of the files changes with their disks and with the compression's ratio."""

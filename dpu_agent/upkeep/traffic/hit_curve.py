@@ -7,7 +7,7 @@ passes through its real rate.
 
 Invariants:
 - The log has at most ``MAX_SAMPLED_KEYS`` keys after a compaction, and row 0 is a gap.
-- The threshold never rises, because keys that join the sample would count as never seen.
+- The threshold never rises, because keys that join the sample would count as new.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ _MOST_CACHED_KEYS = 4096
 """The sampled keys within the agent's capacity. More would cost time, and gain under a point."""
 _ASSUMED_LOADED = 0.01
 """Added to the stored and the retrieved part, so that a few unloaded blocks flatten no curve."""
+_SECOND_NS = 1_000_000_000
 _OWN = FACTORS.index(1)
 _CAUSES = {
     "never_seen": kernels.NEVER_SEEN,
@@ -76,7 +77,7 @@ class Prediction(NamedTuple):
 
 
 def events_of(
-    fingerprints: Words, event: Event | Words, now: int, labels: Words | int = 0
+    fingerprints: Words, event: Event | Words, now: int | Words, labels: Words | int = 0
 ) -> Words:
     """Return an entry of the sample for each key."""
     events = np.empty((len(fingerprints), EVENT_WORDS), np.int64)
@@ -90,9 +91,13 @@ def events_of(
 class HitCurve:
     """One thread feeds it, and any may ask for a prediction."""
 
-    def __init__(self, shape: StoreShape) -> None:
-        """``shape`` is that of the tier whose capacity counts."""
-        self._shape = shape
+    def __init__(
+        self, shape: StoreShape, max_ages_s: Callable[[Words], Words] | None = None
+    ) -> None:
+        """``shape`` is that of the tier whose capacity counts. ``max_ages_s`` returns the limits
+        of owners, or 0."""
+        self._shape, self._max_ages_s = shape, max_ages_s
+        self._expired_s = 0
         self.threshold = RANKS
         self._log = np.zeros((_LOG_ROWS, kernels.LOG_COLUMNS), np.int64)
         self._index = np.zeros(2 * _LOG_ROWS, np.int32)
@@ -113,8 +118,12 @@ class HitCurve:
         events = events[np.argsort(events[:, 0], kind="stable")]
         lengths = events[:, 2] >> EVENT_BITS
         events[:, 2] += (self._shape.rooms_of(lengths) - lengths) * (lengths > 0) << EVENT_BITS
-        for first in range(0, len(events), MAX_SAMPLED_KEYS // 2):
-            piece = events[first : first + MAX_SAMPLED_KEYS // 2]
+        seconds, first = events[:, 0] // _SECOND_NS, 0
+        while first < len(events):
+            self._expire(int(seconds[first]))
+            end = int(np.searchsorted(seconds, seconds[first], "right"))
+            piece = events[first:end][: MAX_SAMPLED_KEYS // 2]
+            first += len(piece)
             if self._end + len(piece) > _LOG_ROWS:
                 self.thin_out(self.threshold)
             self._apply(piece[piece[:, 1] % RANKS < self.threshold], usual_bytes)
@@ -130,9 +139,18 @@ class HitCurve:
         self._sampled += counts
         self._weighted += counts * weight
 
+    def _expire(self, now_s: int) -> None:
+        """Count the blocks at their maximum age as deleted, also evicted ones."""
+        if self._max_ages_s is not None and now_s > self._expired_s:
+            self._expired_s = now_s
+            fingerprints, rooms, labels, stored_ns = self._log[: self._end].T
+            ages_s = self._max_ages_s(labels >> CUSTOMER_BITS)
+            is_due = (rooms > 0) & (ages_s != 0) & (stored_ns // _SECOND_NS + ages_s <= now_s)
+            self._apply(events_of(fingerprints[is_due], Event.DELETED, 0), 0)
+
     def delete(self, choice: Choice, spared: Words) -> None:
         """Count some keys as deleted, also evicted ones, except the ``spared`` fingerprints."""
-        fingerprints, rooms, labels = self._log[: self._end].T
+        fingerprints, rooms, labels, _ = self._log[: self._end].T
         is_chosen = choice(labels >> CUSTOMER_BITS, labels & CUSTOMER_MASK) & (rooms != 0)
         self._apply(events_of(np.setdiff1d(fingerprints[is_chosen], spared), Event.DELETED, 0), 0)
 
@@ -148,13 +166,13 @@ class HitCurve:
         self.threshold = min(threshold, self.threshold)
         if may_halve and np.count_nonzero(ranks < self.threshold) > MAX_SAMPLED_KEYS:
             self.threshold = max(self.threshold // 2, _LEAST_THRESHOLD)
-        fingerprints, rooms, labels = rows[ranks < self.threshold][-MAX_SAMPLED_KEYS:].T
+        fingerprints, rooms, labels, stored_ns = rows[ranks < self.threshold][-MAX_SAMPLED_KEYS:].T
         kinds = np.where(rooms > 0, Event.STORED, Event.NOT_ADMITTED)
         self._index[:] = 0
         self._caches[:] = 0
         self._end = 1
         # A deleted key gets a row without room, since the usual room is 0.
-        self._apply(events_of(fingerprints, abs(rooms) << EVENT_BITS | kinds, 0, labels), 0)
+        self._apply(events_of(fingerprints, abs(rooms) << EVENT_BITS | kinds, stored_ns, labels), 0)
         self._assert_invariants()
 
     def predict(self, hit_rate: float, covered_keys: int, *, of_retrieves: bool) -> Prediction:

@@ -186,10 +186,10 @@ def test_misses_that_a_quota_causes_are_not_admitted():
                 dpu.store(prompt, blocks)
         told = kvlane("status", agent.control).output
         text = text_of(agent)
-    assert "1.0% never seen, 0.0% evicted, 0.0% deleted, 99.0% not admitted" in " ".join(
+    assert "1.0% new or forgotten, 0.0% evicted, 0.0% deleted, 99.0% not admitted" in " ".join(
         told.split()
     )
-    assert "never seen 1.0%" in text
+    assert "new or forgotten 1.0%" in text
     assert "not admitted 99.0% A quota" in text
 
 

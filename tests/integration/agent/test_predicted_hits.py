@@ -5,12 +5,13 @@ from contextlib import ExitStack
 import numpy as np
 import pytest
 
-from host_driver import KeyStatus, connect_sync
+from host_driver import DriverConfig, KeyStatus, connect_sync
 from kvlane.customers import BY_SALT, HALF_BITS, HALF_MASK, KEY_MAGIC, customer_id, customer_label
 from kvlane.namespace import Namespace
 from tests.support.agent.metrics_page import scrape
 from tests.support.agent.replays import BLOCK_BYTES, kvlane, replay, status_of
 from tests.support.agent.secured_agent import SecuredAgent
+from tests.support.agent.set_clock import SetClock
 from tests.support.agent_process import AgentProcess
 from tests.support.backup.backups import disks, running
 from tests.support.blocks import random_keys
@@ -123,13 +124,45 @@ def test_blocks_that_the_write_budget_skips_count_as_not_admitted(tmp_path):
 
 
 @pytest.mark.slow
-def test_refused_blocks_count_as_not_admitted():
-    keys = random_keys(1024)
-    with AgentProcess("--capacity=1MiB", "--block-bytes=4KiB") as agent, host(agent) as dpu:
-        refused = dpu.store(keys, np.ones((len(keys), 2 * BLOCK_BYTES), np.uint8))
-        assert (refused.statuses == KeyStatus.BAD_LENGTH).all()
+@pytest.mark.parametrize(
+    ("status", "pipeline", "nbytes"),
+    [(KeyStatus.BAD_LENGTH, "", 2 * BLOCK_BYTES), (KeyStatus.BAD_DATA, "int8", 1001)],
+)
+def test_refused_blocks_count_as_not_admitted(status, pipeline, nbytes):
+    keys, config = random_keys(1024), DriverConfig(pipeline=pipeline)
+    with (
+        AgentProcess("--capacity=4MiB", "--block-bytes=4KiB") as agent,
+        connect_sync(agent.control, namespace=Namespace(kv_dtype="float16"), config=config) as dpu,
+    ):
+        assert (dpu.store(keys, np.ones((len(keys), nbytes), np.uint8)).statuses == status).all()
         dpu.match(keys)
         assert status_of(agent)["hit_curve"]["misses"]["not_admitted"] == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_files", [False, True], ids=["evicted too", "with files"])
+def test_expired_blocks_count_as_deleted(tmp_path, has_files):
+    clock, keys = SetClock(tmp_path), random_keys(1024)
+    tiers = disks(tmp_path / "files") if has_files else ["--capacity=1MiB"]
+    with (
+        clock.running("--set=tenants.brief={max_age_s: 1000}", *tiers) as agent,
+        host(agent, "brief") as dpu,
+    ):
+        for first in range(0, len(keys), 64):
+            dpu.store(keys[first : first + 64], np.ones((64, BLOCK_BYTES), np.uint8))
+            dpu.stats()
+        clock.jump(1001)
+        assert not dpu.exist(keys).any()
+        curve = dpu.stats().hit_curve
+    assert causes_in(curve.misses) == {"deleted": 1}
+    assert curve.hit_rates["unbounded"] == 0
+
+
+@pytest.mark.slow
+def test_an_agent_does_not_claim_that_blocks_from_before_its_start_are_new():
+    with agent_of(1000) as agent, host(agent) as dpu:
+        dpu.exist(random_keys(1024))
+        assert "100.0% new or forgotten" in kvlane("status", agent.control).output
 
 
 @pytest.mark.slow

@@ -124,3 +124,30 @@ def test_a_keys_last_event_is_the_cause_of_its_miss(event, cause):
     rates, misses = curve.predict(0, 1000, of_retrieves=True)
     assert misses[cause] == 1
     assert (rates["8"], rates["unbounded"]) == (cause == "evicted", cause != "deleted")
+
+
+@pytest.mark.parametrize(
+    ("at_5_s", "missed_s", "cause"),
+    [
+        (Event.LOOKUP_HIT, 9, "evicted"),
+        (Event.LOOKUP_HIT, 10, "deleted"),
+        (Event.STORED, 10, "deleted"),  # a STORE that finds the block has no length
+        (BLOCK_BYTES << EVENT_BITS | Event.STORED, 14, "evicted"),
+        (BLOCK_BYTES << EVENT_BITS | Event.STORED, 15, "deleted"),
+        (Event.NOT_ADMITTED, 15, "not_admitted"),
+    ],
+)
+def test_a_block_is_deleted_at_its_owners_maximum_age(at_5_s, missed_s, cause):
+    names, start_s = fingerprints_of(random_keys(1000)), 1000
+    curve = HitCurve(StoreShape.of_tier(1 << 26, 1 << 20), lambda owners: 10 * (owners == 1))
+    labels = (1 + np.arange(1000) % 4 // 3) << CUSTOMER_BITS
+
+    def follow(*steps):
+        events = [events_of(names, event, (start_s + s) * 10**9, labels) for s, event in steps]
+        curve.follow(np.concatenate(events), 1 << 20, BLOCK_BYTES)
+
+    follow((0, BLOCK_BYTES << EVENT_BITS | Event.STORED))
+    curve.thin_out(RANKS)
+    follow((5, at_5_s), (missed_s, Event.RETRIEVE_MISS))
+    misses = curve.predict(0, 1000, of_retrieves=True).misses
+    assert misses[cause] == (0.75 if cause == "deleted" else 1)
