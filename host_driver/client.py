@@ -163,7 +163,7 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
         return await self._in_thread(self._switch.needed_session().stats)
 
     async def report_saved_tokens(self, tokens: int) -> None:
-        """Add to the agent's saved tokens, if the namespace's layout ends with ``/padded``."""
+        """Add to the agent's saved tokens, if its blocks do not tell them, as when padded."""
         session = self._switch.needed_session()
         await self._in_thread(lambda: session.report_saved_tokens(tokens))
 

@@ -150,7 +150,7 @@ class SyncDpu(Client, OffloadCalls[OffloadResult]):
 
     @defers_signals
     def report_saved_tokens(self, tokens: int) -> None:
-        """Add to the agent's saved tokens, if the namespace's layout ends with ``/padded``."""
+        """Add to the agent's saved tokens, if its blocks do not tell them, as when padded."""
         self._switch.needed_session().report_saved_tokens(tokens)
 
     @defers_signals

@@ -222,7 +222,7 @@ class AgentCore(Protocol):
         """Count blocks that a session's engine has not stored, by the counter's name."""
 
     def count_tokens(self, session_id: int, tokens: int) -> None:
-        """Count the tokens that a session of a padded namespace has saved."""
+        """Count the tokens that a session has saved, unless its blocks tell them."""
 
     async def deregister_memory(self, session_id: int, rkeys: Sequence[int]) -> None:
         """Remove regions, and wait for the commands that use them."""

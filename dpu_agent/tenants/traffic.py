@@ -24,7 +24,7 @@ from dpu_agent.data.counting import (
     TenantWord,
     Words,
 )
-from kvlane.namespace import BY_HEAD, PADDED, Namespace
+from kvlane.namespace import PADDED, Namespace, tokens_saved_by_block
 
 OTHER = "other"
 """The name of the shared rows; a namespace with this name is counted there too."""
@@ -64,8 +64,9 @@ class TenantRows:
         if namespace.name == self._left_out:
             return UNCOUNTED
         row = self.row_of(namespace.name)
-        if not (tokens := _saved_tokens(namespace)):
-            self.report_tokens(namespace, 0)
+        if not (tokens := tokens_saved_by_block(namespace)):
+            if namespace.layout.endswith(PADDED):  # other hosts may never report
+                self._correct(namespace, 0)
             return row
         if row == OTHER_TENANTS:
             free_row = OTHER_TENANTS + 1 + len(self._shared_rows)
@@ -77,13 +78,13 @@ class TenantRows:
         return row
 
     def report_tokens(self, namespace: Namespace, tokens: int) -> None:
-        """Add a host's own count, if the namespace is padded."""
-        if namespace.layout.endswith(PADDED):
+        """Add a host's own count, if the blocks do not tell it."""
+        if not tokens_saved_by_block(namespace):
             self._correct(namespace, tokens)
 
     def expect_blocks(self, namespace: Namespace, sizes: Iterable[int]) -> None:
         """Note the tokens of each block that a host is about to retrieve."""
-        if tokens := _saved_tokens(namespace):
+        if tokens := tokens_saved_by_block(namespace):
             lacking = sum(max(namespace.block_tokens - size, 0) for size in sizes)
             self._correct(namespace, -lacking * tokens / namespace.block_tokens)
 
@@ -115,19 +116,6 @@ class TenantRows:
     def names(self) -> Mapping[int, str]:
         """Return the names of the used rows."""
         return dict(self._names)
-
-
-def _saved_tokens(namespace: Namespace) -> float:
-    """Return a block's part of its tokens, or 0 if the agent cannot know it.
-
-    Engines store several blocks for the same tokens if a model is hybrid or split by head, and
-    where their blocks differ in size.
-    """
-    has_parts = bool(namespace.engine_key_format) and not namespace.block_bytes
-    if has_parts or namespace.group or namespace.layout.endswith((BY_HEAD, PADDED)):
-        return 0
-    ranks = namespace.tensor_size * namespace.pipeline_size * namespace.context_size
-    return namespace.block_tokens / max(ranks, 1)
 
 
 def traffic_of(words: Words) -> NamespaceTraffic:

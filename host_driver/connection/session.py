@@ -265,7 +265,7 @@ class Session:
         self._control.report_drops(self._opened.name, drops)
 
     def report_saved_tokens(self, tokens: int) -> None:
-        """Have the agent count the tokens in retrieved blocks of a padded namespace."""
+        """Have the agent count the tokens in retrieved blocks that do not tell them."""
         self.require_open()
         require_whole("tokens", tokens)
         if not 0 <= tokens < 1 << 64:

@@ -56,7 +56,7 @@ from kvlane.errors import (
 )
 from kvlane.kernels.jit.progress import to_stderr
 from kvlane.limits import MAX_KEYS_PER_CAPSULE, MAX_PATIENCE_MS
-from kvlane.namespace import Namespace
+from kvlane.namespace import Namespace, tokens_saved_by_block
 
 DEFAULT_DEADLINE_MS = 2_000
 """Timeout of one call. An engine computes a few thousand tokens in that time."""
@@ -138,6 +138,7 @@ class AgentLink:
                 f"connector and PromptCache tell; take int8, or remove it from pipeline"
             )
         self.figures = LinkFigures()
+        self._reports_tokens = not tokens_saved_by_block(namespace)
         self._memories: list[Any] = []
         self._refusals: set[str] = set()
         self._transport = ""
@@ -306,6 +307,11 @@ class AgentLink:
     def report_nonfinite(self, blocks: int) -> None:
         """Tell the agent of blocks that were dropped for NaN or infinity."""
         self.report_drops(nonfinite_blocks=blocks)
+
+    def report_saved_tokens(self, tokens: int) -> None:
+        """Tell the agent of loaded tokens, unless it counts them by their blocks."""
+        if tokens and self._reports_tokens:
+            self.report_drops(saved_tokens=tokens)
 
     def report_drops(self, **drops: int) -> None:
         """Add to the agent's counters, without waiting. An absent agent does not count them."""

@@ -107,3 +107,16 @@ class Namespace:
             stored, other = getattr(self, field.name), getattr(offered, field.name)
             if stored != other:
                 raise NamespaceMismatchError(self.name, field.name, repr(stored), repr(other))
+
+
+def tokens_saved_by_block(namespace: Namespace) -> float:
+    """Return a block's part of its tokens, or 0 if only hosts can count them.
+
+    Engines store several blocks for the same tokens if a model is hybrid or split by head, and
+    where their blocks differ in size.
+    """
+    has_parts = bool(namespace.engine_key_format) and not namespace.block_bytes
+    if has_parts or namespace.group or namespace.layout.endswith((BY_HEAD, PADDED)):
+        return 0
+    ranks = namespace.tensor_size * namespace.pipeline_size * namespace.context_size
+    return namespace.block_tokens / max(ranks, 1)

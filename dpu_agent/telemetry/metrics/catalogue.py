@@ -61,7 +61,7 @@ _MEANINGS = {
         ),
         "kvlane_saved_tokens_total namespace": (
             "prompt tokens in the blocks that hosts have retrieved, divided by their ranks; absent "
-            "where a block's tokens are not known"
+            "where a block's tokens are not known, until a host reports them"
         ),
     },
     "Custom steps": {
@@ -69,7 +69,9 @@ _MEANINGS = {
         "kvlane_step_seconds_total step": "time of those calls",
     },
     "Bytes moved": {
-        "kvlane_host_bytes_total namespace direction": "payload `stored` or `retrieved` by hosts",
+        "kvlane_host_bytes_total namespace direction": (
+            "payload `stored` or `retrieved` by hosts, in its size before any pipeline"
+        ),
         "kvlane_tier_moved_bytes_total tier direction": (
             "payload `promoted` from the tier, `demoted` to it, or `compacted` within nvme"
         ),
@@ -80,7 +82,7 @@ _MEANINGS = {
     "Tiers": {
         "kvlane_tier_blocks tier": "published blocks",
         "kvlane_tier_capacity_blocks tier": "the capacity in blocks, of the set or mean size",
-        "kvlane_tier_bytes tier": "payload of the published blocks",
+        "kvlane_tier_bytes tier": "payload of the published blocks, after any pipeline",
         "kvlane_tier_used_bytes tier": "room of the blocks, also of those being written",
         "kvlane_tier_gathered_bytes_total tier": "bytes moved within memory to make a hole",
         "kvlane_tier_capacity_bytes tier": "bytes that the tier may take",

@@ -349,6 +349,7 @@ class PromptCache:
             tensors, count = self._retrieve_blocks(whole)
             if count == len(whole):
                 rest = {name: tensor.to(self._device) for name, tensor in rest.items()}
+                self.link.report_saved_tokens(length)
                 return rest | {n: torch.cat((tensors[n], rest[n]), 2) for n in form.full}, length
         return {}, 0
 

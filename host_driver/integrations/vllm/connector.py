@@ -211,7 +211,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:  # noqa: ARG002
         """Begin this step's loads, and check the weights if the plan asks."""
         plan = self._get_connector_metadata().plan
-        self._working().report_lacks(plan, self._place)
+        self._working().report(plan, self._place)
         self._working().begin_loads(plan)
         if plan.reset and self._weights:
             self._reports.append(WeightsReport(plan.reset, self._place, self._weights.change()))

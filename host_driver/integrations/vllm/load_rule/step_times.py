@@ -59,6 +59,13 @@ class StepTimes:
         """The time of a step with hardly any prefill."""
         return median_low(self._short) if self._short else 0.0
 
+    @property
+    def ceiling_tokens_per_s(self) -> float:
+        """The rate if a prefill took no longer than the shorter steps; 0 before the first step."""
+        steps = self._medians.values()
+        rates = (max(LEAST_PREFILL_TOKENS / step.tokens, 1) / step.token_s for step in steps)
+        return min(rates, default=0.0)
+
     def count(self, tokens: int, pairs: float, seconds: float, *, is_prefill: bool) -> None:
         """Count a step. ``pairs`` is the sum of its tokens' contexts."""
         context, token_s = pairs / tokens, seconds / tokens

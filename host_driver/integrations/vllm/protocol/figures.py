@@ -25,7 +25,10 @@ FIGURES = {
 GAUGES = {
     "load_bytes_per_second": "Recent rate at which one rank loads.",
     "prefill_tokens_per_second": "Recent rate at which the engine computes prompts.",
-    "saved_seconds": "Time to compute all loaded tokens at that rate, less the time of the loads.",
+    "saved_seconds": (
+        "Time to compute all loaded tokens at that rate, less the time of the loads. Until that "
+        "rate is known, a low estimate from shorter steps."
+    ),
 }
 """Each gauge's name and help text."""
 

@@ -52,6 +52,8 @@ class StepPlan:
     """Whether no queued work reads or writes the loads' blocks, so that they need not wait."""
     saves: list[BlockRun] = field(default_factory=list)
     lacks: list[Lack] = field(default_factory=list)
+    saved_tokens: int = 0
+    """Each worker's part of the tokens that have been loaded since the last plan."""
     reset: int = 0
     """If not 0, the number under which each worker reports its weights."""
     turns: list[dict[Rank, Turn]] = field(default_factory=list)

@@ -55,7 +55,7 @@ class Gain:
         self.clock_s: Callable[[], float] = time.monotonic
         self._loading, self._computing = _Rate(), _Rate()
         self._load_s = 0.0
-        self.loaded_tokens = 0
+        self.loaded_tokens = self._taken_tokens = 0
 
     def note_request(self) -> None:
         """Note that a request has come."""
@@ -112,11 +112,23 @@ class Gain:
         if prefill := self._rule.end_step(self.clock_s()):
             self._computing.add(*prefill)
 
+    def take_saved_tokens(self, loading: Iterable[Tracked], workers: int) -> int:
+        """Return a worker's part of the tokens whose loads have ended since the last call.
+
+        A load by layer counts at its start. If it fails, later loads make up for it.
+        """
+        pending = sum(max(each.stored - each.local, 0) for each in loading)
+        part = max(self.loaded_tokens - pending - self._taken_tokens, 0) // workers
+        self._taken_tokens += part * workers
+        return part
+
     def gauges(self) -> dict[str, float]:
         """Return the known values of ``GAUGES``."""
         known = {"load_bytes_per_second": self._loading.per_s} if self._loading.seconds else {}
         if rate := self._computing.per_s:
             known["prefill_tokens_per_second"] = rate
+        # A replica that loads all its prompts may never time a prefill.
+        if rate := rate or self._rule.steps.ceiling_tokens_per_s:
             known["saved_seconds"] = self.loaded_tokens / rate - self._load_s
         return known
 

@@ -199,6 +199,9 @@ class SchedulerSide:
         if self._uncertain:
             self._uncertain.begin_step()
         plan, self._plan = self._plan, StepPlan()
+        plan.saved_tokens = self.gain.take_saved_tokens(
+            self._hits.loading.values(), self.held.workers
+        )
         self.lookups.next_step()
         self._follow_clears()
         return plan

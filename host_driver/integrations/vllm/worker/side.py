@@ -65,8 +65,9 @@ class WorkerSide:
         former, self._generation = self._generation, self._link.generations.present
         return [self._generation] if self._generation != former else []
 
-    def report_lacks(self, plan: StepPlan, rank: Rank) -> None:
-        """Count the blocks that new requests lack, here and at the agent. Call before the loads."""
+    def report(self, plan: StepPlan, rank: Rank) -> None:
+        """Count lacked blocks and saved tokens for the agent. Call before the loads."""
+        self._link.report_saved_tokens(plan.saved_tokens)
         for group, names in plan.lacks:
             self.figures.add(lacked_blocks=len(names))
             if self._link.is_up:

@@ -118,3 +118,17 @@ def test_window_blocks_that_no_hit_needs_are_not_saved():
     loadable(side, request)
     saves = side.plan_step(FakeStep({"a": 33}, {"a": ([1, 2, 3], list(range(11, 20)))})).saves
     assert [run.block_ids for run in saves] == [[1, 2], [13, 14], [17, 18]]
+
+
+@pytest.mark.parametrize(
+    ("local", "failed", "saved"), [(0, (), 24), (8, (), 16), (0, {"a"}, 0), (8, {"a"}, 0)]
+)
+def test_the_workers_share_a_loads_tokens_once_it_has_ended(local, failed, saved):
+    request = FakeRequest("a", 25)
+    side = new_side(stored_link(request), ROOTS, groups=GROUPS)
+    side.allocated(request, TABLES, loadable(side, request, local))
+    parts = [side.plan_step(FakeStep()).saved_tokens]
+    side.worker_reported((), {"a"}, failed)
+    parts += [side.plan_step(FakeStep()).saved_tokens for _ in range(2)]
+    assert parts == [0, saved / len(ROOTS), 0]
+    side.close()

@@ -129,3 +129,19 @@ def test_the_gain_is_the_time_to_compute_less_the_time_to_load(measured):
     side, _ = measured(2)
     side.gain.loaded_tokens = 5000
     assert list(side.gain.gauges().values()) == pytest.approx([50_000, 1000, 3])
+
+
+@pytest.mark.parametrize("tokens", [1, 16, 105, 255])
+def test_an_engine_without_a_long_prefill_has_a_low_estimate_of_its_gain(tokens):
+    side, clock = new_side(FakeLink(), ROOTS), [0.0]
+    side.gain.clock_s = lambda: clock[0]
+    side.add(FakeRequest("a", HIT))
+    side.gain.loaded_tokens = 1024
+    assert side.gain.gauges() == {}
+    for step_tokens in tokens, *[1] * 9:
+        side.gain.begin_step({"a": step_tokens})
+        clock[0] += step_tokens / 1000
+        side.gain.end_step()
+    assert side.gain.gauges() == {"saved_seconds": pytest.approx(1024 / 256 * tokens / 1000)}
+    assert side.gain.gauges()["saved_seconds"] < 1024 / 1000
+    side.close()
