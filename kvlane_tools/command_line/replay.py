@@ -176,7 +176,7 @@ def driver_config(
 def policies_text(target: str, tiers: Sequence[str], policies: Sequence[str]) -> str:
     """Describe the eviction policies for a report; a running agent's are unknown here."""
     if target != SCHEME:
-        return "that of the agent"
+        return ""
     names = [tier.name for tier in parse_tiers(tiers)] or [DRAM]
     chosen = parse_policies(policies, names)
     return ", ".join(f"{tier_text(tier)} {policy}" for tier, policy in chosen.items())
@@ -387,11 +387,11 @@ def replay(  # noqa: PLR0913 - one argument for each option, as click passes the
     result = with_sizes(result, tiers, block_bytes, workload)
     remarks = [*workload.remarks(), *filter(None, [tokens.remark]), *result.remarks]
     policy_text = policies_text(target, tiers, policies)
-    run = run_of(ctx, trace=workload.title, target=target, policy=policy_text)
+    agent_text = "a private emulated agent" if target.startswith(SCHEME) else target
+    run = run_of(ctx, trace=workload.title, target=agent_text, policy=policy_text)
     result = replace(result, remarks=remarks, run=run)
     _print_result(result, as_json=as_json)
     if not as_json:
-        agent_text = "a private emulated agent" if target.startswith(SCHEME) else target
         for line in conclusion(result, settings, workload.title, agent_text):
             click.echo(plain_text(line))
         if trace is None and target == SCHEME:

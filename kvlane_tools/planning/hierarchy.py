@@ -35,6 +35,8 @@ from kvlane_tools.planning._walk_kernels import Windows, walk
 from kvlane_tools.planning.accesses import Accesses
 from kvlane_tools.planning.log_shape import LogShape, log_shape
 
+_INSTANT_NS = 1_000_000_000
+"""The windows span this time if all requests come at once."""
 _BUDGET_KEYS_FACTOR = 16
 """A write budget gains nothing from more entries for each block of the trace."""
 
@@ -233,7 +235,7 @@ def run_hierarchy(
     records each request's hits and counts orphans at the end of each window."""
     assert 1 <= len(tiers) <= MAX_TIERS
     tables = _Tables(accesses, tiers, make)
-    window_ns = int(accesses.arrivals_ns.max()) // windows + 1
+    window_ns = (int(accesses.arrivals_ns.max()) or _INSTANT_NS) // windows + 1
     counts = np.zeros((windows, len(tiers)), COUNTS)
     totals = np.zeros(windows, TOTALS)
     rows = len(accesses.request_ends) if detailed else 1

@@ -93,7 +93,7 @@ def _best_other(replay: VirtualReplay, chosen: str) -> str:
 
 def hits_chart(windows: Mapping[str, Any]) -> str:
     """Hits per tier over time."""
-    return hits_figure(_minutes(windows), windows["asked"], by_tier_text(windows["hits"]))
+    return hits_figure(_time(windows), windows["asked"], by_tier_text(windows["hits"]))
 
 
 def bytes_chart(windows: Mapping[str, Any], block_bytes: int) -> str:
@@ -103,7 +103,7 @@ def bytes_chart(windows: Mapping[str, Any], block_bytes: int) -> str:
         shown: [sum(each) * block_bytes for each in zip(*windows[name].values(), strict=True)]
         for name, shown in names.items()
     }
-    return bytes_figure(_minutes(windows), moved)
+    return bytes_figure(_time(windows), moved)
 
 
 def waste_chart(windows: Mapping[str, Any]) -> str:
@@ -112,7 +112,7 @@ def waste_chart(windows: Mapping[str, Any]) -> str:
     return time_figure(
         "Blocks without their prefix over time",
         "% of the stored blocks",
-        _minutes(windows),
+        _time(windows),
         {"blocks": [100 * orphaned / present if present else 0.0 for orphaned, present in pairs]},
         "No request can use these stored blocks, because an earlier block is missing.",
         _percent_text,
@@ -126,9 +126,7 @@ def prefetch_chart(windows: Mapping[str, Any]) -> str:
         "prefetch_useful": "found useful",
         "prefetch_wasted": "wasted",
     }
-    return prefetch_figure(
-        _minutes(windows), {shown: windows[name] for name, shown in names.items()}
-    )
+    return prefetch_figure(_time(windows), {shown: windows[name] for name, shown in names.items()})
 
 
 def wear_chart(wear: Wear) -> str:
@@ -227,5 +225,5 @@ def _marks(sizes: Sequence[float]) -> dict[float, str]:
     return marks or {each: bytes_text(each) for each in (min(sizes), max(sizes))}
 
 
-def _minutes(windows: Mapping[str, Any]) -> TimeAxis:
-    return TimeAxis("minutes of the trace", [seconds / 60 for seconds in windows["end_seconds"]])
+def _time(windows: Mapping[str, Any]) -> TimeAxis:
+    return TimeAxis.over("trace", windows["end_seconds"])

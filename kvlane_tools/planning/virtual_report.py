@@ -111,26 +111,23 @@ def _summary(replay: VirtualReplay) -> Section:
 
 
 def _tiers(replay: VirtualReplay, figures: dict[str, Any]) -> Section:
-    moved = ("served_bytes", "stored_bytes", "promoted_bytes", "demoted_bytes", "copied_bytes")
-    rows = [
-        [
-            tier_text(tier.name),
-            replay.job.size_text(tier),
-            f"{tier.capacity_blocks:,}",
-            f"{counts['usable_blocks']:,}",
-            share_text(counts["hit_rate"]),
-            *(bytes_text(counts[name]) for name in moved),
-            *(ms_text(counts["load_ms"][name]) for name in ("p50", "p90", "p99")),
-            counts["latency_source"],
-        ]
-        for tier, counts in zip(replay.job.tiers, figures["tiers"], strict=True)
-    ]
-    headings = ["tier", "capacity", "blocks", "usable", "hits", "served", "stored here"]
-    headings += ["promoted from", "demoted to", "copied", "load P50", "load P90", "load P99"]
-    headings += ["latency is"]
+    sizes, moved, times = [], [], []
+    ways = "served", "stored", "promoted", "demoted", "copied"
+    for tier, counts in zip(replay.job.tiers, figures["tiers"], strict=True):
+        name, blocks = tier_text(tier.name), (tier.capacity_blocks, counts["usable_blocks"])
+        hits, load_ms = share_text(counts["hit_rate"]), counts["load_ms"]
+        sizes.append([name, replay.job.size_text(tier), *(f"{each:,}" for each in blocks), hits])
+        moved.append([name, *(bytes_text(counts[f"{way}_bytes"]) for way in ways)])
+        percentiles = (ms_text(load_ms[each]) for each in ("p50", "p90", "p99"))
+        times.append([name, *percentiles, counts["latency_source"]])
+    tables = (
+        table(["tier", "capacity", "blocks", "usable", "hits"], sizes),
+        table(["tier", "served", "stored here", "promoted from", "demoted to", "copied"], moved),
+        table(["tier", "load P50", "load P90", "load P99", "latency is"], times),
+    )
     loads = virtual_charts.load_chart(replay)
     moves = virtual_charts.bytes_chart(figures["windows"], replay.job.block_bytes)
-    return Section("Tiers", [table(headings, rows), charts([loads, moves])])
+    return Section("Tiers", [*tables, charts([loads, moves])])
 
 
 def _wear(replay: VirtualReplay) -> list[Section]:

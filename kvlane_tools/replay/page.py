@@ -82,7 +82,7 @@ def _hit_rates(result: ReplayResult) -> Section:
     whole = time_figure(
         "Hit rate over time",
         "% of the blocks asked for",
-        TimeAxis("seconds of the replay", windows.end_seconds),
+        TimeAxis.over("replay", windows.end_seconds),
         {"hit rate": [rate and 100 * rate for rate in rates]},
         "Each request counts in the window in which it ended.",
         lambda value: share_text(value / 100),
@@ -197,4 +197,4 @@ def _prefetch(record: TierRecord) -> list[str]:
 
 
 def _time(record: TierRecord) -> TimeAxis:
-    return TimeAxis("seconds of the replay", record.end_seconds)
+    return TimeAxis.over("replay", record.end_seconds)

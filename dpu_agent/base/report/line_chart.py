@@ -278,7 +278,8 @@ def _x_axis(chart: Chart, frame: _Frame) -> list[str]:
     parts = [_text((_LEFT + frame.right) / 2, base + 38, chart.x_name)]
     for value, label in labels.items():
         x = frame.x(value)
-        parts += [_rule(x, base, x, base + 4), _text(x, base + 18, label)]
+        middle = min(x, WIDTH - _FONT / 3 * len(label))  # the last label stays in the picture
+        parts += [_rule(x, base, x, base + 4), _text(middle, base + 18, label)]
     return parts
 
 

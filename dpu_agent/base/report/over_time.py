@@ -14,6 +14,7 @@ Series = Mapping[str, Sequence[float]]
 SparseSeries = Mapping[str, Sequence[float | None]]
 """A ``Series`` in which some windows have no value."""
 _UNITS = (("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10))
+_TIMES = (("hours", 3600), ("minutes", 60), ("seconds", 1), ("milliseconds", 1e-3))
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,6 +23,13 @@ class TimeAxis:
 
     name: str
     ends: Sequence[float]
+
+    @classmethod
+    def over(cls, subject: str, ends_s: Sequence[float]) -> TimeAxis:
+        """Return the axis of a trace or a replay, in the unit that suits its length."""
+        last_s = max(ends_s, default=0)
+        unit, unit_s = next((each for each in _TIMES if last_s >= 2 * each[1]), _TIMES[-1])
+        return cls(f"{unit} of the {subject}", [end_s / unit_s for end_s in ends_s])
 
 
 def hits_figure(time: TimeAxis, asked: Sequence[int], hits: Mapping[str, Sequence[int]]) -> str:

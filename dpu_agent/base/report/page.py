@@ -232,8 +232,8 @@ def _legend(chart: Chart) -> str:
 
 def run_line(run: Run) -> list[str]:
     """A line with policy, target, version and date, as far as they are known."""
-    known = [f"{name} {value}" for name, value in run.rows() if name in _TELLING]
-    return [note(", ".join(known))] if known else []
+    known = [f"{name}: {value}" for name, value in run.rows() if name in _TELLING]
+    return [note("; ".join(known))] if known else []
 
 
 def run_section(run: Run) -> list[Section]:

@@ -75,7 +75,7 @@ def test_two_runs_can_be_told_apart() -> None:
     pages = [page("", [Section("", run_line(run)), *run_section(run)]) for run in (first, second)]
     for run, text in zip((first, second), map(PageReader, pages), strict=True):
         assert all(value in text.text for _, value in run.rows())
-        assert f"policy {run.policy}, kvlane 0.1.0, date 2026-12-24" in text.text
+        assert f"policy: {run.policy}; kvlane: 0.1.0; date: 2026-12-24" in text.text
     assert run_line(Run()) == run_section(Run()) == []
 
 
