@@ -11,7 +11,7 @@
 #include <time.h>
 #include <unistd.h>
 
-enum { TOLD_ORIGINS = 1024 };
+enum { TOLD_ORIGINS = 1024, NAP_NS = 500000 };
 
 /* A forked child closes its copies of all channels. It thus cannot destroy its parent's objects,
  * and the server notices the parent's end. */
@@ -123,6 +123,8 @@ static int receive_reply(int fd, struct kv_reply *reply)
                              .msg_control = control,
                              .msg_controllen = sizeof control};
 
+    /* A sanitizer would take one long sleep for a pause of the program. */
+    while (!ppoll(&(struct pollfd){fd, POLLIN}, 1, &(struct timespec){.tv_nsec = NAP_NS}, NULL)) {}
     ssize_t received = TEMP_FAILURE_RETRY(recvmsg(fd, &message, MSG_CMSG_CLOEXEC));
     if (received < (ssize_t)sizeof error)
         return EIO;

@@ -76,7 +76,7 @@ void kv_sanitize_send(struct kv_context *context, struct kv_qp *qp, struct kv_wq
         work->posted_sum = sum_payload(context, work);
     if (work->num_sge) {
         if (!pthread_equal(LOAD(context->holder), pthread_self()))
-            STORE(context->page->poster, gettid());
+            STORE(context->page->poster, syscall(SYS_gettid));
         STORE(context->holder, pthread_self());
         STORE(context->may_release, true);
     }
