@@ -215,6 +215,10 @@ def _notes(
         "The sizes are those of fp8_ds_mla. Kernels that take plain fp8 store less.": (
             is_packed(model, cache.dtype)
         ),
+        "The sizes are those on Hopper. Blackwell and Ampere store less, and most of them need "
+        "--block-tokens 128. vLLM computes a hit's last window again, so none is stored.": (
+            model.model_type in families.REPLAYING
+        ),
         "kvlane is not tested with a running model of this kind in SGLang.": (
             cache.state_parts and engine == "sglang"
         ),

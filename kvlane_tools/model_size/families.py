@@ -5,17 +5,21 @@ A new type may change its cache in any field, so the size of an unknown type is 
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 FULL, WINDOWED, STATE, BOTH, NONE = "full", "windowed", "state", "both", "none"
 INDEXED = "indexed"
 """Full attention, beside the keys of an indexer that picks the tokens to attend to."""
-COMPRESSED = {"compressed by 4": 4, "compressed by 128": 128}
-"""A window, beside one vector for so many tokens. The first kind has an indexer too."""
-BY_4, BY_128 = COMPRESSED
+COMPRESSED = {f"compressed by {ratio}": ratio for ratio in (1, 2, 4, 128)}
+"""One vector for so many tokens. The first three have an indexer, and the last two a window."""
+BY_1, BY_2, BY_4, BY_128 = COMPRESSED
 
 SPARSE_LATENT = ("deepseek_v32", "glm_moe_dsa")
 COMPRESSING = ("deepseek_v4",)
+REPLAYING = ("deepseek_v41", "deepseek_v41_text")
+"""A few layers compress for all. vLLM computes the windows again after a hit, so none is stored."""
+GLM_LINEAR = ("glm5_next", "glm5_next_text")
 KIMI_LINEAR = ("kimi_linear",)
 LLAMA_4 = ("llama4_text",)
 GEMMA_4 = ("gemma4_text", "gemma4_unified_text")
@@ -23,17 +27,18 @@ MINIMAX_3 = ("minimax_m3", "minimax_m3_vl", "minimax_m3_vl_text")
 MIMO_2 = ("mimo_v2_flash", "mimo_v2")
 STEP = ("step3p5", "step3p7")
 _DENSE_LATENT = ("deepseek_v2", "deepseek_v3", "kimi_k2", "glm4_moe_lite", "minicpm3")
-LATENT = (*_DENSE_LATENT, *SPARSE_LATENT, *KIMI_LINEAR)
+LATENT = (*_DENSE_LATENT, *SPARSE_LATENT, *KIMI_LINEAR, *GLM_LINEAR)
 DELTA_NET = ("qwen3_next", "qwen3_5_text", "qwen3_5_moe_text")
 CONVOLUTION = ("lfm2", "lfm2_moe")
 _MAMBA = ("jamba", "nemotron_h", "falcon_h1", "granitemoehybrid")
-RECURRENT = (*_MAMBA, *DELTA_NET, *CONVOLUTION, *KIMI_LINEAR)
-ONLY_IN_VLLM = (*SPARSE_LATENT, *COMPRESSING, *KIMI_LINEAR, *LLAMA_4, *GEMMA_4, *MINIMAX_3, *MIMO_2)
+RECURRENT = (*_MAMBA, *DELTA_NET, *CONVOLUTION, *KIMI_LINEAR, *GLM_LINEAR)
+_INDEXING = (*SPARSE_LATENT, *COMPRESSING, *REPLAYING, *GLM_LINEAR, *MINIMAX_3)
+ONLY_IN_VLLM = (*_INDEXING, *KIMI_LINEAR, *LLAMA_4, *GEMMA_4, *MIMO_2)
 """Types whose cache each engine lays out in its own way, of which kvlane knows vLLM's."""
 
 VLLM_BLOCK_TOKENS = {
-    **dict.fromkeys(SPARSE_LATENT, 64),
-    **dict.fromkeys((*MINIMAX_3, *KIMI_LINEAR), 128),
+    **dict.fromkeys((*SPARSE_LATENT, *REPLAYING), 64),
+    **dict.fromkeys((*MINIMAX_3, *KIMI_LINEAR, *GLM_LINEAR), 128),
     **dict.fromkeys(COMPRESSING, 256),
 }
 """vLLM's block is a multiple of this on NVIDIA's GPUs."""
@@ -58,10 +63,11 @@ DEFAULTS: dict[str, dict[str, Any]] = {
         _GROUPED | {"use_sliding_window": False},
     ),
     **_each("glm glm4 glm4_moe minimax_m2 seed_oss qwen3_vl_text qwen3_vl_moe_text", {}),
-    **{name: {} for name in ("ministral3", *LATENT, *COMPRESSING, *MINIMAX_3, *MIMO_2, *STEP)},
+    **{name: {} for name in ("ministral3", *LATENT, *_INDEXING, *MIMO_2, *STEP)},
     **dict.fromkeys(LLAMA_4, _GROUPED),
     **{name: {"index_topk_freq": 1, "index_skip_topk_offset": 2} for name in SPARSE_LATENT},
     **{name: {"mamba_ssm_dtype": "float32"} for name in ("nemotron_h", *KIMI_LINEAR)},
+    **{name: {"mamba_ssm_dtype": "float32", "index_kpool": 16} for name in GLM_LINEAR},
     **{name: {"full_attention_interval": 4} for name in DELTA_NET},
     "qwen3": {"head_dim": 128, "use_sliding_window": False},
     "mimo": _GROUPED | {"use_sliding_window": False},
@@ -123,9 +129,15 @@ _COMPRESSING_LAYERS = {
     "compressed_sparse_attention": BY_4,
     "heavily_compressed_attention": BY_128,
 }
+_GLM_LAYERS = {
+    "linear_attention": STATE,
+    **dict.fromkeys(("deepseek_sparse_attention", "indexed_attention", "full_attention"), INDEXED),
+}
 USUAL_LAYER_LISTS: dict[str, dict[Any, str]] = {"layer_types": _ATTENTION}
 _LISTS: dict[tuple[str, ...], dict[str, dict[Any, str]]] = {
     RECURRENT: {"layer_types": _HYBRID},
+    GLM_LINEAR: {"layer_types": _GLM_LAYERS},
+    REPLAYING: {"compress_ratios": {0: NONE, 1: BY_1, 2: BY_2}},
     SPARSE_LATENT: {"indexer_types": _INDEXERS, "index_topk_pattern": _INDEXERS},
     COMPRESSING: {
         "layer_types": _COMPRESSING_LAYERS,
@@ -142,14 +154,26 @@ _LISTS: dict[tuple[str, ...], dict[str, dict[Any, str]]] = {
 LAYER_LISTS = {name: lists for names, lists in _LISTS.items() for name in names}
 """The fields that can list an unusual type's layers, and the kind that each entry means."""
 
+_WIDTHS = {"head_dim": 512, "index_head_dim": 128}
+_RATES = {name: COMPRESSED[kind] for name, kind in _COMPRESSING_LAYERS.items() if kind != WINDOWED}
+_V4_RATES = {"compress_rates": _RATES, "compress_rate_csa": 4, "compress_rate_hca": 128}
+FIXED_FIELDS: dict[str, Mapping[str, Any]] = {
+    **dict.fromkeys(COMPRESSING, _WIDTHS | _V4_RATES),
+    **dict.fromkeys(REPLAYING, _WIDTHS),
+    **{name: {"index_kpool": 4, "qk_rope_head_dim": 0} for name in GLM_LINEAR},
+}
+"""The only values for which vLLM's kernels, and so its blocks, are known."""
+
 CACHE_FIELDS = {
     r"kv_lora_rank": LATENT,
     r"v_head_dim": (*LATENT, *MIMO_2),
     r"mamba_|ssm_|linear_(conv|key|num|value|attn)|attn_layer_|conv_": RECURRENT,
-    r"index_(head_dim|n_heads|topk)": (*SPARSE_LATENT, *COMPRESSING, *MINIMAX_3),
-    r"index_(skip_topk_offset|share_for_mtp)|indexer_types": SPARSE_LATENT,
+    r"index_(head_dim|n_heads|topk)": _INDEXING,
+    r"index_(skip_topk_offset|share_for_mtp)|indexer_types": (*SPARSE_LATENT, *GLM_LINEAR),
+    r"index_kpool": GLM_LINEAR,
+    r"(kv|index)_source_layer": REPLAYING,
     r"index_(block_size|local_blocks)|sparse_attention_config": MINIMAX_3,
-    r"compress_rat": COMPRESSING,
+    r"compress_rat": (*COMPRESSING, *REPLAYING),
     r"swa_": MIMO_2,
     r"attention_chunk_size": (*LLAMA_4, *MIMO_2),
     r"(num_)?global_(head|key)": GEMMA_4,

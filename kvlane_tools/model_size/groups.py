@@ -13,6 +13,7 @@ from kvlane_tools.model_size.rank_cache import RankCache
 FULL, WINDOW, STATE = "full", "window", "state"
 
 _COMPRESSING_WINDOW_BLOCK_TOKENS = 64
+_INDEXED_RATIOS = 1, 2, 4
 _COMPRESSOR_BLOCK_TOKENS = {4: 4, 128: 8}
 _COMPRESSOR_SPANS = {4: 2, 128: 1}
 """The spans that a token is compressed into. For each, it has a vector and scores in float32."""
@@ -56,10 +57,10 @@ def groups_of(model: ModelLayers, cache: RankCache, engine: str, tokens: int) ->
 def vllm_block_tokens(model: ModelLayers, cache: RankCache, asked: int) -> int:
     """Return the size of vLLM's block, which it enlarges until a layer's part holds a state."""
     step = families.VLLM_BLOCK_TOKENS.get(model.model_type, 1)
-    if cache.state_parts:
+    if cache.state_parts and not (model.indexed and asked % step):
         step = max(step, asked)
         return step * -(-sum(cache.state_parts) // (model.recurrent * cache.full_bytes * step))
-    if asked % step or (model.compressed and asked != step):
+    if asked % step or (model.compressed and asked > max(step, 128)):
         raise ConfigError(
             f"vLLM's kernels for {model.model_type} take blocks of {step} tokens; "
             f"omit --block-tokens"
@@ -69,9 +70,11 @@ def vllm_block_tokens(model: ModelLayers, cache: RankCache, asked: int) -> int:
 
 def _paged_groups(model: ModelLayers, cache: RankCache, tokens: int) -> list[BlockGroup]:
     """vLLM gives all groups about as many layers, and all layers as many bytes a block."""
-    if not model.windowed and not model.recurrent:
-        token_bytes = model.full * cache.full_bytes + model.indexed * cache.index_bytes
-        return [BlockGroup(FULL, tokens, token_bytes * tokens)]
+    index_bytes = model.indexed * (tokens // model.index_tokens) * cache.index_bytes
+    whole = BlockGroup(FULL, tokens, model.full * cache.full_bytes * tokens + index_bytes)
+    state = BlockGroup(STATE, tokens, sum(cache.state_parts) // (model.recurrent or 1))
+    if model.indexed or not (model.windowed or model.recurrent):
+        return [whole, *_split(state, model.recurrent, model.full)]
     counts = [count for count in (model.full, model.windowed, model.recurrent) if count]
     most_layers = max(counts) if max(counts) < 1.5 * min(counts) else min(counts)
     attention = [(FULL, model.full, cache.full_bytes), (WINDOW, model.windowed, cache.window_bytes)]
@@ -82,22 +85,24 @@ def _paged_groups(model: ModelLayers, cache: RankCache, tokens: int) -> list[Blo
         own = tokens if widest % nbytes else tokens * widest // nbytes
         reach = _reach(model.window_tokens) if kind == WINDOW else 0
         groups += _split(BlockGroup(kind, own, own * nbytes, reach), layers, most_layers)
-    state_bytes = sum(cache.state_parts) // (model.recurrent or 1)
-    return groups + _split(BlockGroup(STATE, tokens, state_bytes), model.recurrent, most_layers)
+    return groups + _split(state, model.recurrent, most_layers)
 
 
 def _compressed_groups(model: ModelLayers, cache: RankCache, tokens: int) -> list[BlockGroup]:
     """vLLM keeps the compressed vectors in one group, and the compressors' inputs as windows."""
-    ratios, index_ratio = model.compressed, min(model.compressed)
-    vectors = sum(layers * tokens // ratio for ratio, layers in ratios.items())
-    index_bytes = model.indexed * tokens // index_ratio * cache.index_bytes
-    groups = [BlockGroup(FULL, tokens, vectors * cache.full_bytes + index_bytes)]
+    ratios = model.compressed
+    vectors = {ratio: layers * tokens // ratio for ratio, layers in ratios.items()}
+    keys = sum(count for ratio, count in vectors.items() if ratio in _INDEXED_RATIOS)
+    full_bytes = sum(vectors.values()) * cache.full_bytes + keys * cache.index_bytes
+    groups = [BlockGroup(FULL, tokens, full_bytes)]
+    if not model.windowed:
+        return groups
     most_layers = _layers_with_least_padding(model)
     own = _COMPRESSING_WINDOW_BLOCK_TOKENS
     window = BlockGroup(WINDOW, own, own * cache.window_bytes, _reach(model.window_tokens))
     groups += _split(window, model.windowed, most_layers)
     for ratio, layers in ratios.items():
-        width = model.head_dim + (model.index_dim if ratio == index_ratio else 0)
+        width = model.head_dim + (model.index_dim if ratio in _INDEXED_RATIOS else 0)
         spans, own = _COMPRESSOR_SPANS[ratio], _COMPRESSOR_BLOCK_TOKENS[ratio]
         token_bytes = spans * 2 * width * ELEMENT_BYTES["float32"]
         inputs = BlockGroup(WINDOW, own, own * token_bytes, _reach(spans * ratio))

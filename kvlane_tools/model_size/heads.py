@@ -24,9 +24,10 @@ def heads_of(fields: ConfigFields, kinds: list[str]) -> tuple[KvHeads, KvHeads]:
     """Return the heads of the full layers, and those of the windowed layers."""
     family, count = fields.family, fields.count
     if family in families.LATENT:
-        latent = KvHeads(1, count("kv_lora_rank") + count("qk_rope_head_dim"), 0)
+        positions = count("qk_rope_head_dim", least=0 if family in families.GLM_LINEAR else 1)
+        latent = KvHeads(1, count("kv_lora_rank") + positions, 0)
         return latent, latent
-    if family in families.COMPRESSING:
+    if family in (*families.COMPRESSING, *families.REPLAYING):
         latent = KvHeads(1, count("head_dim"), 0)
         return latent, latent
     if family in families.MIMO_2:

@@ -6,12 +6,13 @@ from typing import Any
 
 from kvlane.base.text.shown_values import shown
 from kvlane_tools.model_size import families
-from kvlane_tools.model_size.families import BOTH, FULL, INDEXED, STATE, WINDOWED
+from kvlane_tools.model_size.families import BOTH, FULL, INDEXED, NONE, STATE, WINDOWED
 from kvlane_tools.model_size.fields import ConfigFields
 
 MAX_LAYERS = 4096
-_ALWAYS_LISTED = (*families.RECURRENT, *families.COMPRESSING, *families.MINIMAX_3, *families.MIMO_2)
-_LISTING_DRAFT_LAYERS = (*families.COMPRESSING, *families.STEP)
+_COMPRESSING = (*families.COMPRESSING, *families.REPLAYING)
+_ALWAYS_LISTED = (*families.RECURRENT, *_COMPRESSING, *families.MINIMAX_3, *families.MIMO_2)
+_LISTING_DRAFT_LAYERS = (*_COMPRESSING, *families.STEP)
 """These types go on to list the layers that predict further tokens."""
 
 
@@ -25,6 +26,11 @@ def kinds_of(fields: ConfigFields) -> list[str]:
         kinds = _listed(fields, name, lists[name])
     if fields.family in families.GEMMA_4:
         kinds[-1] = FULL  # transformers enforces it
+    if fields.family in families.REPLAYING:
+        sources = _numbers(fields, "kv_source_layer_ids", range(len(kinds)))
+        if not sources <= _numbers(fields, "index_source_layer_ids", range(len(kinds))):
+            fields.refuse("index_source_layer_ids", "it must include kv_source_layer_ids")
+        return [kind if n in sources else NONE for n, kind in enumerate(kinds)]
     return kinds
 
 
@@ -55,7 +61,7 @@ def _by_rule(fields: ConfigFields, numbers: range) -> list[str]:
         period = fields.count("full_attention_interval", most=len(numbers))
         return [STATE if (n + 1) % period else FULL for n in numbers]
     if family in families.KIMI_LINEAR:
-        recurrent = _numbers_from_one(fields, "linear_attn_config.kda_layers", len(numbers))
+        recurrent = _numbers(fields, "linear_attn_config.kda_layers", range(1, len(numbers) + 1))
         return [STATE if n + 1 in recurrent else FULL for n in numbers]
     if family in families.SPARSE_LATENT:
         period = fields.count("index_topk_freq")
@@ -83,10 +89,8 @@ def _by_window(fields: ConfigFields, numbers: range) -> list[str]:
     return [FULL if n < first else WINDOWED for n in numbers]
 
 
-def _numbers_from_one(fields: ConfigFields, name: str, layers: int) -> set[int]:
+def _numbers(fields: ConfigFields, name: str, valid: range) -> set[int]:
     listed = fields.get(name)
-    if not isinstance(listed, list) or any(
-        type(n) is not int or not 0 < n <= layers for n in listed
-    ):
-        fields.refuse(name, f"it must list numbers of layers from 1 to {layers}")
+    if not isinstance(listed, list) or any(type(n) is not int or n not in valid for n in listed):
+        fields.refuse(name, f"it must list numbers of layers from {valid[0]} to {valid[-1]}")
     return set(listed)

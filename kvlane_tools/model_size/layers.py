@@ -10,7 +10,7 @@ from typing import Any
 
 from kvlane.errors import ConfigError
 from kvlane_tools.model_size import families
-from kvlane_tools.model_size.families import BOTH, BY_4, FULL, INDEXED, STATE, WINDOWED
+from kvlane_tools.model_size.families import BOTH, BY_4, BY_128, FULL, INDEXED, STATE, WINDOWED
 from kvlane_tools.model_size.fields import ConfigFields
 from kvlane_tools.model_size.heads import KvHeads, heads_of
 from kvlane_tools.model_size.layer_kinds import kinds_of
@@ -64,8 +64,10 @@ class ModelLayers:
     indexed: int
     """The full layers that also cache an indexer's key of ``index_dim`` elements."""
     index_dim: int
+    index_tokens: int
+    """The tokens that share one key of the indexer, in a layer that is not compressed."""
     compressed: dict[int, int]
-    """The full layers by the tokens that share one vector. Each counts as windowed too."""
+    """The full layers by the tokens that share one vector. One may count as windowed too."""
 
     @property
     def is_estimate(self) -> bool:
@@ -91,12 +93,13 @@ def layers_of(config: Mapping[str, Any]) -> ModelLayers:
         ratio: layers[kind] for kind, ratio in families.COMPRESSED.items() if layers[kind]
     }
     full = layers[FULL] + layers[BOTH] + layers[INDEXED] + sum(compressed.values())
-    windowed = layers[WINDOWED] + sum(compressed.values())
-    recurrent, indexed = layers[STATE] + layers[BOTH], layers[INDEXED] + layers[BY_4]
+    windowed = layers[WINDOWED] + layers[BY_4] + layers[BY_128]
+    recurrent = layers[STATE] + layers[BOTH]
+    indexed = layers[INDEXED] + sum(compressed.values()) - layers[BY_128]
     if not full + windowed:
         fields.refuse("layer_types", "a model without attention layers has no blocks")
-    if fields.family in families.COMPRESSING:
-        _require_known_compression(fields, compressed)
+    if fields.family in families.COMPRESSING and not (layers[BY_4] and layers[BY_128]):
+        fields.refuse("compress_ratios", "kvlane knows only models with layers of both 4 and 128")
     heads = fields.count("num_attention_heads")
     full_heads, window_heads = heads_of(fields, kinds)
     rope, quantised = fields.get("rope_parameters"), _quantised_caches(fields, config)
@@ -122,6 +125,7 @@ def layers_of(config: Mapping[str, Any]) -> ModelLayers:
         window_heads=window_heads,
         indexed=indexed,
         index_dim=fields.count("index_head_dim") if indexed else 0,
+        index_tokens=fields.count("index_kpool") if fields.family in families.GLM_LINEAR else 1,
         compressed=compressed,
     )
 
@@ -139,6 +143,9 @@ def _require_known(fields: ConfigFields, config: Mapping[str, Any]) -> None:
         pattern = next((each for each in families.CACHE_FIELDS if re.match(each, name)), None)
         if value and pattern and fields.family not in families.CACHE_FIELDS[pattern]:
             fields.refuse(name, f"kvlane does not know its effect on the cache of {fields.family}")
+    for name, value in families.FIXED_FIELDS.get(fields.family, {}).items():
+        if fields.get(name) not in (None, value):
+            fields.refuse(name, f"kvlane knows the cache of {fields.family} only for {value}")
 
 
 def _require_usual_decoder(fields: ConfigFields, config: Mapping[str, Any]) -> None:
@@ -159,24 +166,6 @@ def _require_usual_decoder(fields: ConfigFields, config: Mapping[str, Any]) -> N
     for name, value in fields.given.items():
         if value and re.match(families.UNUSUAL_FIELDS, name):
             fields.refuse(name, f"kvlane does not know its effect on the cache of {named}")
-
-
-def _require_known_compression(fields: ConfigFields, compressed: dict[int, int]) -> None:
-    """vLLM's kernels for compressed layers have fixed ratios and widths."""
-    known = families.LAYER_LISTS[fields.family]["layer_types"]
-    rates = {name: families.COMPRESSED[kind] for name, kind in known.items() if kind != WINDOWED}
-    fixed = {
-        "head_dim": 512,
-        "index_head_dim": 128,
-        "compress_rates": rates,
-        "compress_rate_csa": 4,
-        "compress_rate_hca": 128,
-    }
-    for name, value in fixed.items():
-        if fields.get(name) not in (None, value):
-            fields.refuse(name, f"kvlane knows the cache of {fields.family} only for {value}")
-    if len(compressed) < len(rates):
-        fields.refuse("compress_ratios", "kvlane knows only models with layers of both 4 and 128")
 
 
 def _window_tokens(fields: ConfigFields) -> int:
@@ -212,7 +201,7 @@ def _state(fields: ConfigFields) -> RecurrentState:
         channels = count("linear_num_value_heads") * count("linear_value_head_dim")
         width, groups = count("linear_key_head_dim"), count("linear_num_key_heads")
         return RecurrentState(channels, width, groups, count("linear_conv_kernel_dim"), dtype)
-    if fields.family in families.KIMI_LINEAR:
+    if fields.family in (*families.KIMI_LINEAR, *families.GLM_LINEAR):
         heads, width = count("linear_num_heads"), count("linear_head_dim")
         return RecurrentState(heads * width, width, heads, count("linear_conv_kernel_dim"), dtype)
     if fields.family == "jamba":

@@ -30,7 +30,7 @@ class RankCache:
 
 def is_packed(model: ModelLayers, dtype: str) -> bool:
     """Whether the vectors have the form of vLLM's ``fp8_ds_mla``."""
-    return dtype == "fp8" and model.is_latent and bool(model.indexed)
+    return dtype == "fp8" and model.is_latent and bool(model.indexed) and not model.recurrent
 
 
 def rank_cache_of(model: ModelLayers, engine: str, ranks: int, kv_dtype: str) -> RankCache:

@@ -67,7 +67,7 @@ def _type_flags(model: ModelLayers, engine: str, dtype: str) -> str:
     """The cache's type is named wherever an engine might choose another than the model's."""
     if dtype == "fp8":
         return f"--kv-cache-dtype {'fp8_ds_mla' if is_packed(model, dtype) else 'fp8_e4m3'}"
-    if not model.names_kv_dtype and model.model_type not in families.SPARSE_LATENT:
+    if not model.names_kv_dtype and not (model.is_latent and model.indexed):
         return f"--dtype {dtype}"
     if dtype == "float32" or (dtype == "float16" and engine == "sglang"):
         raise ConfigError(

@@ -16,6 +16,7 @@ from tests.support.engines import model_configs as models
         "DEEPSEEK_V32",
         "DEEPSEEK_V4_FLASH",
         "GLM_52",
+        "GLM_53_FLASH",
         "KIMI_K3",
         "LLAMA_4",
         "GEMMA4_26B",

@@ -31,9 +31,9 @@ KINDS = {"FullAttentionManager": "full", "SlidingWindowManager": "window", "Mamb
 
 def backend_of_a_gpu(*_: Any, attn_selector_config: Any, **__: Any) -> str:
     dense = "TRITON_MLA" if attn_selector_config.use_mla else "TRITON_ATTN"
-    return AttentionBackendEnum[
-        "FLASHMLA_SPARSE" if attn_selector_config.use_sparse else dense
-    ].get_path()
+    is_narrow = attn_selector_config.head_size == 512
+    sparse = "FLASHINFER_MLA_SPARSE_SM90" if is_narrow else "FLASHMLA_SPARSE"
+    return AttentionBackendEnum[sparse if attn_selector_config.use_sparse else dense].get_path()
 
 
 def without_a_gpu() -> ExitStack:
@@ -42,7 +42,13 @@ def without_a_gpu() -> ExitStack:
     stack.enter_context(patch.object(CpuPlatform, "get_attn_backend_cls", backend_of_a_gpu))
     # vLLM would start a process for each model, which lacks these replacements.
     stack.enter_context(patch.object(registry, "_run_in_subprocess", lambda inspect: inspect()))
-    sys.modules["vllm.transformers_utils.processors.minimax_m3"] = MagicMock()  # needs torchvision
+    for name in (  # these need torchvision
+        "vllm.transformers_utils.processors.minimax_m3",
+        "transformers.models.glm4v.image_processing_glm4v",
+        "transformers.models.glm4v.video_processing_glm4v",
+        "transformers.models.qwen2_vl.image_processing_qwen2_vl",
+    ):
+        sys.modules[name] = MagicMock()
     sys.modules["vllm.models.minimax_m3.nvidia.ops"] = MagicMock()  # needs CUTLASS
     for name in (
         "vllm.models.minimax_m3.nvidia.model.MiniMaxM3MLP",
@@ -52,6 +58,8 @@ def without_a_gpu() -> ExitStack:
         "torch.cuda.Stream",
     ):
         stack.enter_context(patch(name, MagicMock()))
+    recipe = "vllm.models.deepseek_v41.nvidia.flashmla.compute_fp8_einsum_recipe"
+    stack.enter_context(patch(recipe, return_value=(None, False)))
     stack.enter_context(
         patch("vllm.models.kimi_k3.nvidia.model.maybe_init_gemm_rs_ar", return_value=False)
     )
@@ -88,6 +96,7 @@ def groups_of(folder: Path) -> list[tuple[str, int, int, int]]:
             group.sliding_window_reach if "Window" in group.manager_cls.__name__ else 0,
         )
         for group in groups
+        if group.prefix_cacheable
     ]
 
 

@@ -35,12 +35,41 @@ STEP = EXPERTS | {
     "moe_router_scaling_factor": 3.0,
     "norm_expert_weight": True,
 }
+V41 = EXPERTS | {
+    "qk_rope_head_dim": 64,
+    "q_lora_rank": 1280,
+    "o_lora_rank": 1024,
+    "o_groups": 8,
+    "rms_norm_eps": 1e-20,
+    "rope_theta": 10000,
+    "compress_rope_theta": 160000,
+    "rope_scaling": {"rope_type": "yarn", "factor": 16, "original_max_position_embeddings": 2048},
+    "n_shared_experts": 1,
+    "norm_topk_prob": True,
+    "routed_scaling_factor": 1.5,
+    "swiglu_limit": 10.0,
+    "hc_mult": 4,
+    "hc_sinkhorn_iters": 20,
+    "hc_eps": 1e-6,
+    "hidden_act": "silu",
+    "scoring_func": "sqrtsoftplus",
+    "topk_method": "noaux_tc",
+}
+GLM_53 = models.GLM_53_FLASH | {
+    "mhc": True,
+    "mla_use_nope": True,
+    "pad_token_id": 0,
+    "mlp_layer_types": ["dense"] * 45,
+}
 SHARING = models.GEMMA4_26B | {"attention_k_eq_v": False, "num_kv_shared_layers": 12}
 CASES: dict[str, tuple[str, Any, str]] = {
     "DeepSeek-V3.2": ("DeepseekV32ForCausalLM", models.DEEPSEEK_V32 | SPARSE, ""),
     "GLM-5.2 in fp8": ("GlmMoeDsaForCausalLM", models.GLM_52 | SPARSE, "--kv-dtype=fp8"),
     "DeepSeek-V4-Flash": ("DeepseekV4ForCausalLM", models.DEEPSEEK_V4_FLASH | EXPERTS, ""),
     "DeepSeek-V4-Pro": ("DeepseekV4ForCausalLM", models.DEEPSEEK_V4_PRO | EXPERTS, ""),
+    "DeepSeek-V4.1-Flash": ("DeepseekV41ForCausalLM", models.DEEPSEEK_V41_FLASH | V41, ""),
+    "GLM-5.3-Flash": ("Glm5NextForCausalLM", GLM_53, ""),
+    "GLM-5.3-Flash in fp8": ("Glm5NextForCausalLM", GLM_53, "--kv-dtype=fp8"),
     "Kimi K3": ("KimiLinearForCausalLM", models.KIMI_K3 | KIMI, ""),
     "Llama 4": ("Llama4ForCausalLM", models.LLAMA_4 | {"num_local_experts": 2}, ""),
     "Gemma 4": ("Gemma4ForCausalLM", models.GEMMA4_26B, ""),
@@ -69,6 +98,8 @@ def write_case(folder: Path, name: str) -> list[list[Any]]:
     """Write a model's folder, and return the groups that ``kvlane size`` gives it."""
     architecture, config, options = CASES[name]
     config = {field: value for field, value in (SMALL | config).items() if value is not None}
+    if config["model_type"] == "deepseek_v41_text":  # vLLM reads it only in its published form
+        config = {"model_type": "deepseek_v41", "text_config": config}
     stored = models.sized(config, "--capacity=64GiB", *options.split())["stored"]
     folder.mkdir()
     (folder / "config.json").write_text(json.dumps(config | {"architectures": [architecture]}))

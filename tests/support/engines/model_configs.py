@@ -95,6 +95,30 @@ DEEPSEEK_V4_PRO = DEEPSEEK_V4_FLASH | {
     **model("deepseek_v4", 61, 7168, 128, 1),
     "compress_ratios": [128, 128, *[4, 128] * 29, 4, 0],
 }
+DEEPSEEK_V41_FLASH = model("deepseek_v41_text", 40, 5120, 64, 1, head_dim=512) | {
+    "sliding_window": 128,
+    "compress_ratios": [0, 0, *[2] * 18, *[1] * 20, 0, 0, 0],
+    "kv_source_layer_ids": [2, 8, 14, 20],
+    "index_source_layer_ids": [2, 8, 14, 20, 24, 28, 32, 36],
+    "index_head_dim": 128,
+    "index_n_heads": 32,
+    "index_topk": 512,
+}
+GLM_53_FLASH = model("glm5_next_text", 45, 4096, 64, 64, kv_lora_rank=512, qk_rope_head_dim=0) | {
+    "head_dim": 0,
+    "v_head_dim": 256,
+    "layer_types": ((["linear_attention"] * 3 + ["deepseek_sparse_attention"]) * 12)[:45],
+    "linear_attn_config": {"num_heads": 64, "head_dim": 128, "short_conv_kernel_size": 4},
+    "indexer_types": ["full"] * 45,
+    "index_head_dim": 128,
+    "index_n_heads": 32,
+    "index_topk": 2048,
+    "index_kpool": 4,
+    "index_kpool_always_select_tail": True,
+    "index_kpool_compress": True,
+    "index_share_for_mtp_iteration": True,
+    "indexer_rope_interleave": True,
+}
 KIMI_K3 = model("kimi_linear", 93, 7168, 96, 96, kv_lora_rank=512, qk_rope_head_dim=64) | {
     "linear_attn_config": {
         "kda_layers": [number for number in range(1, 93) if number % 4],
