@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from dpu_agent.config.cluster import ClusterConfig
 from kvlane.base.text.saved_files import UnreadableFileError, read_text
+from kvlane.control.status import explain_unreachable
 from kvlane.errors import AgentUnreachableError, ConfigError
 from kvlane.limits import MAX_PEM_FILE_BYTES
 
@@ -160,7 +161,11 @@ def _first_of(answer: Any) -> tuple[int, bytes]:
 
 
 def _cause_of(error: grpc.aio.AioRpcError) -> str:
-    return str(error.details()).rpartition("last error: ")[2]
+    """Return etcd's own words, or plain ones for gRPC's."""
+    text = str(error.details())
+    if error.code() in _OUT_OF_REACH and not text.startswith("etcdserver:"):
+        return explain_unreachable(text)[0]
+    return text
 
 
 async def _open_channel(config: ClusterConfig, address: str) -> tuple[Any, str]:

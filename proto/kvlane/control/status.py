@@ -38,34 +38,49 @@ Metadata = tuple[tuple[str, str | bytes], ...]
 """Trailing metadata; values of keys in ``-bin`` are bytes."""
 
 _CLASSES = {cls.__name__: cls for cls in GRPC_STATUS}
-_START = "Start one with `kvlane agent`, and check the address"
+_START = "start one with `kvlane agent`, and check the address"
 _CHECK_TLS = (
-    "If one runs there, check that both ends have a TLS directory of one authority or neither has, "
+    "if one runs there, check that both ends have a TLS directory of one authority or neither has, "
     "and that the agent's certificate names this address"
 )
 _UNREACHABLE = (
     (r"connection refused", "the connection is refused", _START),
-    (r"errors resolving|resolution failed", "the name cannot be resolved", "Check its spelling"),
+    (r"errors resolving|resolution failed", "the name cannot be resolved", "check its spelling"),
     (r"peer name|hostname verif", "the certificate is for another name", _CHECK_TLS),
     (r"certificate.verify", "the certificate is not trusted", _CHECK_TLS),
     (r"failed to connect.*\b(ssl|tls)", "the TLS handshake has failed", _CHECK_TLS),
     (r"failed to connect.*(closed|reset|broken pipe|end of tcp)", "the peer hangs up", _CHECK_TLS),
     (r"closed|reset|broken pipe|end of tcp|cancelling|goaway", "the connection is lost", _START),
-    (r"no route|unreachable", "no route leads there", "Check the address and the network"),
-    (r"timed out|timeout", "the peer is silent", "Check the address and the firewalls"),
-    (r"http/?1|http2|parsing", "the peer speaks another protocol", "Check the port"),
+    (r"no route|unreachable", "no route leads there", "check the address and the network"),
+    (r"timed out|timeout|deadline", "the peer is silent", "check the address and the firewalls"),
+    (r"http/?1|http2|parsing", "the peer speaks another protocol", "check the port"),
+    (r"too many open files", "this process may open no more files", "raise `ulimit -n`"),
+    (r"not permitted|permission denied", "this machine forbids it", "check its firewall"),
+    (r"proxy", "a proxy does not pass it on", "check the proxy's settings"),
+    (r"", "the connection has failed", _START),
 )
 """A pattern of gRPC's text, the cause and the remedy. The first that fits counts."""
 _MISMATCH_FIELDS = ("name", "field", "stored", "offered")
 
-_CLASS_BY_STATUS: dict[grpc.StatusCode, type[KvlaneError]] = {
-    grpc.StatusCode.INVALID_ARGUMENT: ProtocolError,
-    grpc.StatusCode.NOT_FOUND: SessionNotFoundError,
-    grpc.StatusCode.RESOURCE_EXHAUSTED: CapacityError,
-    grpc.StatusCode.UNIMPLEMENTED: VersionMismatchError,
-    grpc.StatusCode.DEADLINE_EXCEEDED: DeadlineError,
+_SEE_LOG = "see the agent's log, and check that no proxy stands before it"
+_CHECK_PEER = "check that the address is a kvlane agent's, and use the same release at both ends"
+_ENDINGS: dict[str, tuple[type[KvlaneError], str, str]] = {
+    "CANCELLED": (KvlaneError, "was broken off", "check that the agent runs, and try again"),
+    "INVALID_ARGUMENT": (ProtocolError, "is not understood", _CHECK_PEER),
+    "NOT_FOUND": (SessionNotFoundError, "names something that is not there", _CHECK_PEER),
+    "UNIMPLEMENTED": (VersionMismatchError, "is unknown there", _CHECK_PEER),
+    "INTERNAL": (KvlaneError, "has got an unreadable answer", _CHECK_PEER),
+    "RESOURCE_EXHAUSTED": (CapacityError, "is too large, or one too many", "ask for less at once"),
+    "PERMISSION_DENIED": (KvlaneError, "is turned away", _SEE_LOG),
+    "UNAUTHENTICATED": (KvlaneError, "is turned away", _SEE_LOG),
+    "DEADLINE_EXCEEDED": (
+        DeadlineError,
+        "got no answer within {timeout_ms} ms",
+        "check that the address is reachable, or allow more time",
+    ),
 }
-"""The fallback when the peer names no known class."""
+"""The class, the cause and the remedy of each status, where the peer names no known class."""
+_OTHER_ENDING = KvlaneError, "has failed there", _SEE_LOG
 
 
 def class_name_of(error: KvlaneError) -> str:
@@ -90,7 +105,10 @@ def status_of(error: KvlaneError) -> tuple[grpc.StatusCode, str, Metadata]:
 
 
 def error_of(failure: grpc.RpcError, target: str, timeout_ms: int) -> KvlaneError:
-    """The error that a client raises for a failed call to the agent at ``target``."""
+    """The error that a client raises for a failed call to the agent at ``target``.
+
+    It never quotes gRPC. Raise it from ``failure``, so that a traceback has gRPC's text.
+    """
     code = failure.code()
     text = failure.details() or code.name
     metadata: dict[str, str | bytes] = {
@@ -102,17 +120,20 @@ def error_of(failure: grpc.RpcError, target: str, timeout_ms: int) -> KvlaneErro
     if isinstance(named, str) and named in _CLASSES:
         return _CLASSES[named](text)
     if named is None and code is grpc.StatusCode.UNAVAILABLE:
-        # gRPC's text ends with the system's reason, which serves if no pattern fits.
-        fitting = (words for pattern, *words in _UNREACHABLE if re.search(pattern, text, re.I))
-        cause, remedy = next(fitting, (text.rpartition(": ")[2], _START))
-        return AgentUnreachableError(f"no kvlane agent answers at {target} ({cause}). {remedy}.")
-    if named is None and code is grpc.StatusCode.DEADLINE_EXCEEDED:
-        return DeadlineError(
-            f"the agent at {target} did not answer within {timeout_ms} ms. Check that "
-            f"the address is reachable, or allow more time."
-        )
-    return _CLASS_BY_STATUS.get(code, KvlaneError)(
-        f"the call to the agent at {target} ended with {code.name}: {text}"
+        cause, remedy = explain_unreachable(text)
+        cause = f"no kvlane agent answers at {target} ({cause})"
+        return AgentUnreachableError.because(cause, remedy=remedy)
+    cls, cause, remedy = _ENDINGS.get(code.name, _OTHER_ENDING)
+    if named is not None:  # a newer agent's own words
+        return cls(f"the agent at {target} answers: {text}")
+    cause = f"the call to the agent at {target} {cause.format(timeout_ms=timeout_ms)}"
+    return cls.because(cause, remedy=remedy)
+
+
+def explain_unreachable(text: str) -> tuple[str, str]:
+    """Return the cause and the remedy for gRPC's text of a failed connection."""
+    return next(
+        (cause, to_do) for each, cause, to_do in _UNREACHABLE if re.search(each, text, re.I)
     )
 
 

@@ -147,7 +147,7 @@ async def test_fault_of_the_agent_is_an_error_and_not_a_hang(
     core: FakeCore, client: ControlClient
 ) -> None:
     core.failure = ZeroDivisionError("a defect")
-    with pytest.raises(KvlaneError, match="UNKNOWN"):
+    with pytest.raises(KvlaneError, match="has failed there; see the agent's log"):
         await asyncio.to_thread(client.stats)
 
 
@@ -199,7 +199,7 @@ async def test_client_refuses_an_agent_of_another_major_version() -> None:
     async with client_of(f"127.0.0.1:{port}") as client:
         with pytest.raises(VersionMismatchError, match=r"speaks control version 9\.8\.7"):
             await asyncio.to_thread(client.get_capabilities)
-        with pytest.raises(VersionMismatchError, match="UNIMPLEMENTED"):
+        with pytest.raises(VersionMismatchError, match="use the same release at both ends"):
             await asyncio.to_thread(client.stats)
     await server.stop(0)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -140,13 +141,27 @@ def test_unavailable_without_a_class_says_how_to_start_an_agent() -> None:
         ("Ssl handshake failed: CERTIFICATE_VERIFY_FAILED", "the certificate is not trusted"),
         ("Peer name a is not in peer certificate", "the certificate is for another name"),
         ("connect failed: Network is unreachable", "no route leads there"),
-        ("socket: Too many open files", "Too many open files"),
+        ("socket: Too many open files", "this process may open no more files"),
+        ("a reason of a later gRPC", "the connection has failed"),
     ],
 )
 def test_a_failed_connection_is_told_without_grpcs_text(last_error: str, cause: str) -> None:
     text = f"failed to connect to all addresses; last error: UNKNOWN: ipv4:{TARGET}: {last_error}"
     error = error_of(Failure(grpc.StatusCode.UNAVAILABLE, text, None), TARGET, 100)
-    assert str(error).startswith(f"no kvlane agent answers at {TARGET} ({cause}). ")
+    assert error.cause == f"no kvlane agent answers at {TARGET} ({cause})"
+    assert error.remedy
+
+
+@pytest.mark.parametrize("code", grpc.StatusCode)
+@pytest.mark.parametrize("details", ["zyzzyva: zyzzyva", None])
+def test_every_failure_has_a_cause_and_a_remedy_of_our_own(
+    code: grpc.StatusCode, details: str | None
+) -> None:
+    error = error_of(Failure(code, details), TARGET, 100)
+    assert TARGET in error.cause
+    assert error.remedy
+    assert str(error) == f"{error.cause}; {error.remedy}"
+    assert not {"zyzzyva", code.name} & {*re.findall(r"\w+", str(error))}
 
 
 def test_draining_agent_is_not_an_unreachable_one() -> None:
