@@ -32,7 +32,8 @@ _RETRIEVED = {
     KeyStatus.BAD_LENGTH: "longer than the buffer, or ends before the part; see lengths",
     KeyStatus.CHECKSUM_MISMATCH: "damaged on the way; retrieve again",
     KeyStatus.ABORTED: "not whole; retrieve again",
-    KeyStatus.UNSUPPORTED: "stored with a custom step that the agent lacks; see `kvlane status`",
+    KeyStatus.UNSUPPORTED: "encrypted for another tenant, or stored with a custom step that the "
+    "agent lacks; use the namespace that stored them, or see `kvlane status`",
     KeyStatus.STEP_FAILED: _STEP_FAILED,
 }
 _OFFLOADED = _RETRIEVED | {

@@ -27,7 +27,7 @@ from dpu_agent.offload.frames import (
 from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.key_service import derive_key
 from dpu_agent.offload.keyring import Keyring
-from dpu_agent.offload.missing_keys import ForeignKeyError
+from dpu_agent.offload.missing_keys import ForeignKeyError, OtherTenantsKeyError
 from dpu_agent.offload.needed_keys import NeededKeys
 from dpu_agent.offload.tenant_key_files import stamp_of
 from dpu_agent.offload.tenant_keys import TenantKeys
@@ -138,8 +138,11 @@ class TenantCipher:
             raise damaged("its data key was destroyed")
         if key_id not in self._keys.wrapped:
             cause = f"tenant {self._keys.tenant!r} has no data key {key_id.hex()}"
-            if self._needed.namespace_of(key_id) or self._directory.files.index.tenant_of(key_id):
-                raise StorageError(
+            owner = self._directory.files.index.tenant_of(key_id)
+            if owner or self._needed.namespace_of(key_id):
+                raise (
+                    StorageError if owner in (None, self._keys.tenant) else OtherTenantsKeyError
+                )(
                     f"{cause}; use the namespace and the key directory that stored the block, or "
                     f"delete the block"
                 )

@@ -5,13 +5,17 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from kvlane.errors import ConfigError
+from kvlane.errors import ConfigError, StorageError
 
 _SHOWN_S = 300.0
 
 
 class ForeignKeyError(ConfigError):
     """A frame's data key has never been here, so the frame is a copy of another node's."""
+
+
+class OtherTenantsKeyError(StorageError):
+    """A frame's data key is another tenant's, so this one can never read it."""
 
 
 class MissingKeys:

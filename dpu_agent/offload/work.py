@@ -21,7 +21,7 @@ from dpu_agent.data.cipher.frame_mark import MARK_BYTES, mark_of
 from dpu_agent.data.cipher.offloaded import DONE_PAIR, OffloadedCommand
 from dpu_agent.offload.calibrated import BlockPast
 from dpu_agent.offload.frames import damaged, is_self_checking, plain_length
-from dpu_agent.offload.missing_keys import ForeignKeyError
+from dpu_agent.offload.missing_keys import ForeignKeyError, OtherTenantsKeyError
 from dpu_agent.offload.pipelines import Pipeline
 from dpu_agent.offload.profile import Accelerators, Way
 from dpu_agent.offload.slots import SlotBytes
@@ -289,7 +289,7 @@ class RetrieveWork(Work):
             if not is_self_checking(source) and crc32_of(source.data) != self._sums[item.position]:
                 raise damaged("it has changed since it was stored")
             self.pipeline.decode(self._keys[item.position].tobytes(), source, out)
-        except MissingStepError:
+        except (MissingStepError, OtherTenantsKeyError):
             item.status, item.length = KeyStatus.UNSUPPORTED, 0
         except CodecError:
             item.status, item.length = KeyStatus.NOT_FOUND, 0

@@ -161,7 +161,8 @@ class KeyStatus(IntEnum):
     """A job's source is damaged, or it or a stored block has the wrong shape for a step."""
     UNSUPPORTED = 11
     """OFFLOAD: the steps are invalid, or the agent lacks one, or a buffer exceeds its limit.
-    RETRIEVE: the agent lacks a custom step that the command or the block names."""
+    RETRIEVE: the agent lacks a custom step that the command or the block names, or the block is
+    encrypted for another tenant."""
     STEP_FAILED = 12
     """A custom step has raised an exception, returned no valid length, or not returned in time."""
 

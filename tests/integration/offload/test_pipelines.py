@@ -118,7 +118,7 @@ def test_a_driver_of_an_earlier_release_is_refused(
 def test_another_tenant_neither_reads_nor_deletes_a_block(agent: AgentProcess) -> None:
     with host(agent, "owner") as dpu, host(agent, "neighbour") as other:
         store(dpu, *sample(4))
-        assert statuses(other, *sample(4)) == {KeyStatus.ABORTED}
+        assert statuses(other, *sample(4)) == {KeyStatus.UNSUPPORTED}
         assert statuses(dpu, *sample(4)) == OK
 
 
