@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from host_driver.control import ControlClient, reach_agent
-from host_driver.nodes import Nodes
+from host_driver.nodes import DOUBTFUL_CACHE, Nodes
 from host_driver.tasks import OnProgress, outcome_of, request_for
 from kvlane.base.settings.config import parse_endpoint
 from kvlane.control.v1 import durability_pb2 as messages
@@ -50,7 +50,10 @@ class AdminClient:
     def clear(
         self, *, tenant: str | None = None, on_progress: OnProgress | None = None
     ) -> TaskOutcome:
-        """Evict all blocks, or a tenant's, on all nodes. Persistent and held ones stay."""
+        """Evict all blocks, or a tenant's, on all nodes. Persistent and held ones stay.
+
+        A tenant that no node knows raises ``ConfigError``.
+        """
         if tenant == "":
             raise ConfigError("tenant is empty; name one, or pass None for all")
         target, timeout_ms, tls_directory = self._reach
@@ -61,7 +64,10 @@ class AdminClient:
             timeout_ms=timeout_ms,
             tls_names=self._tls_names,
         )
-        nodes.remove("clear", "" if tenant is None else tenant, goes_on=False)
+        for each in (
+            [""] if tenant is None else nodes.require_known(tenant, doubts=[DOUBTFUL_CACHE])
+        ):
+            nodes.remove("clear", each, goes_on=False)
         return nodes.outcome
 
     def scrub(

@@ -58,6 +58,8 @@ def test_a_tenant_is_cleared_from_all_tiers_for_good(tmp_path, layout):
         assert "knows 'team-a', 'team-ab')" in run(agent, "clear --yes --tenant=team", 2)
         progress = []
         client = AdminClient(agent.control)
+        with pytest.raises(ConfigError, match="tenant 'team' is unknown"):
+            client.clear(tenant="team")
         outcome = client.clear(tenant="team-a", on_progress=lambda *told: progress.append(told))
         assert dict(outcome.figures) == {
             "cleared_blocks": 2 * len(CACHE),
