@@ -13,6 +13,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from hashlib import sha256
 
+from dpu_agent.backup.empty_target import none_in
 from dpu_agent.backup.manifests import (
     HEAD_BYTES,
     Backup,
@@ -85,16 +86,13 @@ class Repository:
         Such a target may be a bare mount point, or a mistyped name.
         """
         if not (ids := self.ids()) and _NEW not in self.target.list(_MARKS):
-            raise StorageError(
-                f"{self.target.url} has no backup; mount it or correct its name, or if it is new, "
-                f"run `kvlane backup init --config FILE`"
-            )
+            raise StorageError(none_in(self.target.url, "init --config FILE"))
         return ids
 
     def chosen(self, backup: str) -> str:
         """Return an id that exists; the empty one stands for the newest."""
         if not (ids := self.ids()):
-            raise ConfigError(f"{self.target.url} has no backups; run `kvlane backup create`")
+            raise ConfigError(none_in(self.target.url))
         if backup and backup not in ids:
             raise ConfigError(f"there is no backup {backup[:64]!r}; see `kvlane backup list`")
         return backup or ids[-1]

@@ -129,7 +129,8 @@ class Warden:
 
         def restore_one(at: Repository, told: Advance) -> TaskOutcome:
             outcome = restore(self.parts, at, request, told)
-            outcome.notes.insert(0, undoes)
+            if outcome.figures.get("blocks") or outcome.figures.get("conversations"):
+                outcome.notes.insert(0, undoes)
             if not request.tenant and "skipped_conversations" not in outcome.figures:
                 self._own.restored.add(outcome.backup)
                 if "outdated_conversations" not in outcome.figures:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from dpu_agent.backup.empty_target import none_in
 from host_driver.admin import AdminClient
 from host_driver.control import ControlClient
 from kvlane.base.text.plain_text import plain_text
@@ -116,7 +117,7 @@ def list_all(agent: NamedAgent, as_json: bool) -> None:
         state = each["damage"] or ("verified" if each["is_verified"] else "unverified")
         state += ", spared after a loss" * each["is_spared"]
         rows.append([*(tasks.figure_text(name, each[name]) for name in _COLUMNS), state])
-    click.echo(tasks.grid(rows) if facts else "no backups")
+    click.echo(tasks.grid(rows) if facts else none_in())
 
 
 def _facts_of(each: ListedBackup) -> dict[str, Any]:
@@ -190,8 +191,8 @@ def _confirm_prune(target: str, tls_directory: str, keep: int | None, remove: st
 def _chosen(backups: Sequence[ListedBackup], asked: str) -> ListedBackup:
     """Return the backup with an ID; the empty one stands for the newest."""
     if not (found := [each for each in backups if asked in ("", each.id)]):
-        named = f" {asked[:64]!r}" * bool(asked)
-        raise ConfigError(f"there is no backup{named}; see `kvlane backup list`")
+        unknown = f"there is no backup {asked[:64]!r}; see `kvlane backup list`"
+        raise ConfigError(unknown if backups else none_in())
     return found[-1]
 
 

@@ -66,6 +66,24 @@ def test_a_mark_counts_for_its_host_alone(tmp_path):
     check(config)
 
 
+@pytest.mark.slow
+def test_commands_suspect_the_mount_of_an_empty_target(tmp_path):
+    with running(target_in(tmp_path / "mount")) as agent:
+        for words in "list", "verify", "restore", "restore --yes", "prune --remove=a":
+            told = CliRunner().invoke(main, ["backup", *words.split(), "--target", agent.control])
+            assert "has no backup; mount it" in told.output, words
+
+
+@pytest.mark.slow
+def test_a_restore_says_that_deleted_data_is_back_only_if_it_has_restored_some(tmp_path):
+    with running(target_in(tmp_path / "mount")) as agent:
+        store(agent, range(5), persistent=False)
+        run(agent, "backup create")
+        assert run(agent, "backup restore")["notes"] == []
+        run(agent, "clear --yes")
+        assert "are back" in run(agent, "backup restore")["notes"][0]
+
+
 def test_the_check_needs_no_backup_for_directories_that_are_restored(tmp_path):
     (files := tmp_path / "files").mkdir()
     (files / "manifest.json").touch()
