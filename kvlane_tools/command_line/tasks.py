@@ -42,18 +42,21 @@ def rate_option(default: str | None, help_text: str) -> Callable[[Command], Comm
 
 @contextmanager
 def progress_of(name: str) -> Iterator[Callable[[int, int], None]]:
-    """Show progress on standard error: as a bar in a terminal, and else as a line now and then."""
+    """Show progress on standard error: as a bar in a terminal, and else as a line now and then.
+
+    A terminal that cannot erase the bar gets lines. No line tells of the end: the outcome follows.
+    """
     console, due_s = Console(stderr=True), time.monotonic() + _LINE_EVERY_S
     columns = *Progress.get_default_columns(), DownloadColumn(True), TransferSpeedColumn()
     with Progress(
-        *columns, console=console, transient=True, disable=not console.is_terminal
+        *columns, console=console, transient=True, disable=not console.is_interactive
     ) as bar:
         row = bar.add_task(name, total=None)
 
         def advance(done: int, total: int) -> None:
             nonlocal due_s
             bar.update(row, completed=done, total=total or None)
-            if not console.is_terminal and time.monotonic() >= due_s:
+            if bar.disable and done != total and time.monotonic() >= due_s:
                 due_s = time.monotonic() + _LINE_EVERY_S
                 click.echo(f"{name}: {bytes_text(done)} of {bytes_text(total)}", err=True)
 
