@@ -109,5 +109,5 @@ class SessionWatch:
                 return SessionState.CLOSED, "closed by this client"
             error = self._error_of(failure)
             gone = isinstance(error, SessionNotFoundError)
-            return SessionState.CLOSED if gone else SessionState.LOST, str(error)
+            return SessionState.CLOSED if gone else SessionState.LOST, error.cause
         return SessionState.LOST, "the agent ended the watch without closing the session"

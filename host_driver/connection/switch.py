@@ -88,11 +88,12 @@ class Switch:
         self.session, self.pipeline = session, session.pipeline
 
     @defers_signals
-    def give_up(self, session: Session, reason: object) -> None:
+    def give_up(self, session: Session, reason: BaseException | str) -> None:
         """Send no more calls to a session."""
+        cause = errors.cause_in(reason)  # the remedy is for a program that must reconnect itself
         with self.lock:
             if self.candidate is session:
-                self.candidate, self.health.reason = None, str(reason)
+                self.candidate, self.health.reason = None, cause
             if self.session is session:
                 self.session = None
                 if self.pool is not None:
@@ -100,7 +101,7 @@ class Switch:
                 self.health.outages += 1
                 self.wake.set()
                 # As text: a kept record would keep the call's buffers through the traceback.
-                _logger.warning("kvlane: going on without the agent: %s", str(reason))
+                _logger.warning("kvlane: going on without the agent: %s", cause)
 
     @defers_signals
     def begin_host_call(self) -> HostPool:

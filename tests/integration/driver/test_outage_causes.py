@@ -47,6 +47,23 @@ def test_an_agent_that_cannot_be_used_is_named_once_and_used_when_mended(
     assert [cause in told for told in errors_in(caplog)] == [True, True]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("end", ["kill", "terminate"])
+def test_a_connection_that_returns_by_itself_never_asks_to_connect_anew(
+    end: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    with (
+        AgentProcess(*SMALL) as agent,
+        host_driver.connect_sync_with_fallback(
+            agent.control, namespace=CHAT, fallback=QUICK
+        ) as dpu,
+    ):
+        wait_until(lambda: dpu.health().uses_agent)
+        getattr(agent.process, end)()
+        wait_until(lambda: "going on without the agent" in caplog.text)
+    assert "connect anew" not in caplog.text
+
+
 def test_causes_differ_by_their_words_and_not_by_details(caplog: pytest.LogCaptureFixture) -> None:
     causes = OutageCauses(logging.getLogger(__name__))
     for attempt in range(3):
