@@ -64,9 +64,8 @@ class AdminClient:
             timeout_ms=timeout_ms,
             tls_names=self._tls_names,
         )
-        for each in (
-            [""] if tenant is None else nodes.require_known(tenant, doubts=[DOUBTFUL_CACHE])
-        ):
+        tenants = [""] if tenant is None else nodes.require_known(tenant, doubts=[DOUBTFUL_CACHE])
+        for each in tenants:
             nodes.remove("clear", each, goes_on=False)
         return nodes.outcome
 

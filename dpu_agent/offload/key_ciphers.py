@@ -140,9 +140,8 @@ class TenantCipher:
             cause = f"tenant {self._keys.tenant!r} has no data key {key_id.hex()}"
             owner = self._directory.files.index.tenant_of(key_id)
             if owner or self._needed.namespace_of(key_id):
-                raise (
-                    StorageError if owner in (None, self._keys.tenant) else OtherTenantsKeyError
-                )(
+                kind = StorageError if owner in (None, self._keys.tenant) else OtherTenantsKeyError
+                raise kind(
                     f"{cause}; use the namespace and the key directory that stored the block, or "
                     f"delete the block"
                 )
