@@ -10,7 +10,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not answer; see its log"
       - alert: KvlaneCondition
-        expr: kvlane_condition == 1
+        # KvlaneLeftDraining gives a drain its time.
+        expr: kvlane_condition{condition!="draining"} == 1
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has the condition {{ $labels.condition }}; kvlane status gives the remedy"
@@ -32,7 +33,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} takes no sessions; restart it"
+          summary: "{{ $labels.instance }} takes no sessions; run kvlane cluster drain --cancel, or restart it"
       - alert: KvlaneDamagedBlocks
         expr: increase(kvlane_damaged_blocks_total[15m]) > 0
         labels: {severity: critical}

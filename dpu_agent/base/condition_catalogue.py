@@ -176,6 +176,26 @@ CONDITIONS: Mapping[str, Condition] = {
         meanwhile="that host gets an error, and an engine works without the cache",
         remedy="raise the limit, or correct the permission or setting, that the cause names",
     ),
+    "draining": Condition(
+        begins="a drain or a stop begins",
+        meanwhile="open sessions go on, and new hosts take another node or get an error",
+        remedy="unless it is to stop, run `kvlane cluster drain --cancel`",
+    ),
+    "quota_reached": Condition(
+        begins="a quota refuses a command or a hold; it ends 5 minutes later",
+        meanwhile="that tenant's blocks are not stored or not loaded",
+        remedy="raise that quota and reload, or make room with `kvlane clear --tenant NAME`",
+    ),
+    "blocks_too_long": Condition(
+        begins="a host stores a block that is too long; it ends 5 minutes later",
+        meanwhile="such blocks are never cached",
+        remedy="raise store.block_bytes (`--block-bytes`) and restart, or use shorter blocks",
+    ),
+    "commands_refused": Condition(
+        begins="a command is forbidden, malformed or beyond another limit; it ends 5 minutes later",
+        meanwhile="its host gets an error",
+        remedy="correct the permission, setting or host that the cause names",
+    ),
     "certificate_expires": Condition(
         begins="the certificate or one of its issuers has less than 30 days and a quarter of "
         "its life left",

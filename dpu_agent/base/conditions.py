@@ -65,8 +65,12 @@ class Conditions:
     """The present conditions of one agent."""
 
     def __init__(
-        self, disks: Callable[[], DiskHealth] | None = None, supervisor: Supervisor | None = None
+        self,
+        disks: Callable[[], DiskHealth] | None = None,
+        supervisor: Supervisor | None = None,
+        is_draining: Callable[[], bool] = bool,
     ) -> None:
+        self._is_draining = is_draining
         self._disks = disks or DiskHealth
         self._supervisor = supervisor or Supervisor()
         self._offset_ns: int | None = None
@@ -81,6 +85,8 @@ class Conditions:
         """Cause and remedy by name. Any thread may ask."""
         causes = {name: cause for name, (_, cause) in self._seen.items()}
         causes |= self._supervisor.causes()  # no source, because the failed loop may be ``watch``
+        if self._is_draining():  # no source, because every stop would log it
+            causes["draining"] = "the agent refuses new sessions"
         if self.reload_refusal:
             causes["reload_refused"] = self.reload_refusal
         texts = {name: f"{cause}; {REMEDIES[name]}" for name, cause in causes.items()}

@@ -2,6 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+REPLAY = "kvlane-replay-"
+"""Begins the name of a replay's namespace."""
+
+
+def are_replays(used_namespaces: Iterable[str]) -> bool:
+    """Return whether the totals are those of replays. Otherwise they leave replays out."""
+    return {name.startswith(REPLAY) for name in used_namespaces} == {True}
+
 
 def lacked_keys(looked_up: int, found: int, requested: int) -> int:
     """Count the blocks that one namespace's hosts lacked. The count never falls.

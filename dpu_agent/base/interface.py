@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
+from dataclasses import astuple, dataclass, field
 from enum import Enum
 from typing import NamedTuple, Protocol
 
@@ -117,13 +117,18 @@ class StoreStats:
 class NamespaceTraffic:
     """The traffic of a namespace's sessions; the fields of the message of that name."""
 
-    keys_looked_up: int
-    keys_found: int
-    stored_bytes: int
-    retrieved_bytes: int
+    keys_looked_up: int = 0
+    keys_found: int = 0
+    stored_bytes: int = 0
+    retrieved_bytes: int = 0
     keys_requested: int = 0
     keys_retrieved: int = 0
     keys_lacked: int = 0
+
+    @classmethod
+    def sum_of(cls, parts: Iterable[NamespaceTraffic]) -> NamespaceTraffic:
+        """Add traffic up."""
+        return cls(*map(sum, zip(*map(astuple, (cls(), *parts)), strict=True)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,6 +146,9 @@ class TenantStats:
     gb_per_s: float = 0.0
     in_flight: int = 0
     offload_cores: float = 0.0
+    settings: Mapping[str, str] = field(default_factory=dict)
+    traffic: NamespaceTraffic = field(default_factory=NamespaceTraffic)
+    refused_commands: int = 0
 
 
 class NamespaceStats(NamedTuple):

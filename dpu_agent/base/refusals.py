@@ -28,11 +28,11 @@ class Refusals:
         self._logged_at_s = deque([float("-inf")], _MOST_NAMED)
         self._lock = threading.Lock()
 
-    def note(self, caller: str, detail: str) -> None:
-        """Count a refusal; ``detail`` says where or why."""
+    def note(self, caller: str, detail: str, count: int = 1) -> None:
+        """Count refusals; ``detail`` says where or why."""
         text, now_s = plain_text(f"{caller} {detail}"), self._now_s()
         with self._lock:
-            self.count += 1
+            self.count += count
             is_new = self._latest.pop(caller, None) is None
             self._latest[caller] = now_s, text
             if len(self._latest) > _MOST_NAMED:

@@ -93,12 +93,21 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
         self.on_cancelled_drain = on_cancelled_drain
         self.is_member = True
 
+    def _require_compatible(
+        self, request: control_pb2.GetCapabilitiesRequest | control_pb2.OpenSessionRequest
+    ) -> None:
+        try:
+            require_compatible_client(request)
+        except KvlaneError as error:
+            self._guard.refused_sessions.note(f"the host {caller_address()}", f"({error})")
+            raise
+
     async def GetCapabilities(
         self, request: control_pb2.GetCapabilitiesRequest, context: Context
     ) -> control_pb2.GetCapabilitiesResponse:
         """Tell what the agent can do."""
         async with errors_as_status(context):
-            require_compatible_client(request)
+            self._require_compatible(request)
         offered = getattr(self._core, "accelerators", None)  # a core need not offload
         more = ["conversations"] if getattr(self._core, "count_conversations", None) else []
         more += ["members"] if self.is_member else []
@@ -125,7 +134,7 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
     ) -> control_pb2.OpenSessionResponse:
         """Attach and connect."""
         async with errors_as_status(context):
-            require_compatible_client(request)
+            self._require_compatible(request)
             require_complete(request)
             opened = await self._core.open_session(
                 request.client_name,

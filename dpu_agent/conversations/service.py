@@ -65,7 +65,9 @@ class ConversationService(conversations_pb2_grpc.ConversationServiceServicer):
 
     def _end(self, call: asyncio.Task[Any]) -> None:
         self._calls.discard(call)
-        if not call.cancelled() and isinstance(call.exception(), errors.OverQuotaError):
+        error = None if call.cancelled() else call.exception()
+        self._agent.refused.note_call(error)
+        if isinstance(error, errors.OverQuotaError):
             self._keeper.ledger.counts["refused_holds_total"] += 1
 
     async def ReadConversation(

@@ -33,7 +33,6 @@ from dpu_agent.base.interface import (
     SessionNews,
 )
 from dpu_agent.base.mirrored_file import MirroredFiles
-from dpu_agent.base.refusals import Refusals
 from dpu_agent.base.supervisor import Supervisor
 from dpu_agent.base.tenant_names import UnmatchedEntries
 from dpu_agent.cache.policy.base import ANYBODY
@@ -43,6 +42,7 @@ from dpu_agent.core.lane import Lane
 from dpu_agent.core.lanes import LaneParts, Lanes
 from dpu_agent.core.load_meter import LoadMeter
 from dpu_agent.core.nic_ports import NicPorts, Readings
+from dpu_agent.core.refused_commands import RefusedCommands
 from dpu_agent.core.replicas import Replicas
 from dpu_agent.core.reports import Reports
 from dpu_agent.core.session_flows import SessionFacts, SessionFlows
@@ -123,10 +123,12 @@ class Agent:
         self._table = SessionTable(max_sessions=limits.most_sessions(), id_base=id_base)
         self._graces: dict[int, asyncio.TimerHandle] = {}
         self._background: set[asyncio.Task[None]] = set()
-        self._tenants, self._refusals = TenantRows(), Refusals("sessions_refused")
+        self._tenants, self._refusals = TenantRows(), self.guard.refused_sessions
         files = lower.nvme if lower else None
         self.supervisor = supervisor or Supervisor()
-        self.conditions = Conditions(files.health if files else None, self.supervisor)
+        self.conditions = Conditions(
+            files.health if files else None, self.supervisor, self.is_draining
+        )
         self._unmatched = UnmatchedEntries()
         self.conditions.sources += self._unmatched.causes, self._offload.causes, self.guard.troubles
         self.replicas = Replicas()
@@ -141,7 +143,13 @@ class Agent:
             self.mirrored.each.append(key_directory.files)
         if files is not None:
             self.mirrored.each.append(files.discards.file)
-        self.conditions.sources += self._refusals.causes, self.mirrored.causes
+        self.refused = RefusedCommands(
+            self.guard,
+            lambda: self.reports.tenants.entries,
+            self.max_block_bytes,
+            lambda: files is not None or self.await_admission is not _admit_at_once,
+        )
+        self.conditions.sources += self.refused.causes, self.mirrored.causes
         self.await_admission: Callable[[], Awaitable[None]] = _admit_at_once
         """The gate of all hosts. A member's raises while it withholds its blocks."""
         self._await_keys: Callable[[str], Awaitable[None]] | None = None
@@ -154,7 +162,7 @@ class Agent:
             lower=lower,
             offload=self._offload,
             fairness=fairness,
-            guard=self.guard,
+            on_report=self.refused.note_command,
             on_failure=self._report_failure,
             on_death=self.report_worker_death,
         )
@@ -177,7 +185,7 @@ class Agent:
             load=self.load,
             sessions=self._table,
             transports=self.transports,
-            refusals=self._refusals,
+            refused=self.refused,
             rows=self._tenants,
             guard=self.guard,
             fairness=fairness,
@@ -247,8 +255,9 @@ class Agent:
                 return OpenedSession(session_id, local, depth, steps.text, [])
             queues = await lane.connect(endpoint, depth, protects=terms.protects)
             try:
-                wants_probe = bool(applicant.transport_reason)
-                probed = await lane.set_up.run(lane.probe_regions) if wants_probe else []
+                probed = (
+                    await lane.set_up.run(lane.probe_regions) if applicant.transport_reason else []
+                )
                 terms = self.guard.terms_of(applicant)
                 if session_id not in self._table:
                     raise VerbsError("the session was closed while it connected; connect again")
@@ -268,9 +277,10 @@ class Agent:
             )
 
         try:
-            opened = await self._session_lanes.open_in_first(
-                lanes, session_id, endpoint.gid, open_in
-            )
+            with refusal_noted(self._refusals, client_name):
+                opened = await self._session_lanes.open_in_first(
+                    lanes, session_id, endpoint.gid, open_in
+                )
         except BaseException:
             self._table.abandon(session_id)
             self._flows.forget(session_id)

@@ -19,13 +19,13 @@ from dpu_agent.base.interface import NamespaceTraffic
 from dpu_agent.config import SessionsConfig
 from dpu_agent.core.lane import Lane, read_counters
 from dpu_agent.data.blocks import Blocks
+from dpu_agent.data.fairness.lane_terms import OnReport
 from dpu_agent.data.fairness.shares import Fairness
 from dpu_agent.data.pool import PayloadPool
 from dpu_agent.data.sampling.key_ring import KeyRing
 from dpu_agent.data.server import queue_entries
 from dpu_agent.data.worker import WorkerDeadError
 from dpu_agent.offload.opening import Offload
-from dpu_agent.security.guard import Guard
 from dpu_agent.telemetry.metrics.figures import DataFigures
 from dpu_agent.tenants.traffic import traffic_of
 from dpu_agent.tiers.lower_tiers import LowerTiers
@@ -44,7 +44,7 @@ class LaneParts:
     lower: LowerTiers | None
     offload: Offload
     fairness: Fairness | None
-    guard: Guard
+    on_report: OnReport
     on_failure: Callable[[int, str], None]
     on_death: Callable[[BaseException], None]
 
@@ -104,8 +104,7 @@ class Lanes:
         lane.add_offload(parts.offload)
         if parts.fairness is not None:
             lane.add_fairness(parts.fairness)
-        if parts.guard.is_active:
-            lane.server.report_to(parts.guard.note_command)
+        lane.server.report_to(parts.on_report)
         return lane
 
     def add(self, device: Device, blocks: Blocks) -> Lane:

@@ -6,13 +6,13 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any
 
 from dpu_agent.base.conditions import Conditions
-from dpu_agent.base.interface import AgentStats, NamespaceStats
-from dpu_agent.base.refusals import Refusals
+from dpu_agent.base.hit_rate import REPLAY, are_replays
+from dpu_agent.base.interface import AgentStats, NamespaceStats, NamespaceTraffic
 from dpu_agent.core.lanes import Lanes
 from dpu_agent.core.load_meter import LoadMeter
+from dpu_agent.core.refused_commands import RefusedCommands
 from dpu_agent.core.session_transports import SessionTransports
 from dpu_agent.core.sessions import SessionTable
 from dpu_agent.data.blocks import Blocks
@@ -22,7 +22,6 @@ from dpu_agent.security.guard import Guard
 from dpu_agent.telemetry.metrics.core_counters import CORE_COUNTERS
 from dpu_agent.telemetry.metrics.figures import (
     AgentFigures,
-    Details,
     NvmeFigures,
     StoreFigures,
     TierBelowFigures,
@@ -33,7 +32,9 @@ from dpu_agent.tiers.lower_tiers import LowerTiers
 from dpu_agent.tiers.memory.memory_below import MemoryBelow
 from dpu_agent.tiers.ssd.nvme import NvmeTier
 from kvlane.base.seams import Clock
-from kvlane.base.system.peers import Peer
+
+_OF_TOOLS = "kvlane-bench", "kvlane-doctor"
+"""Namespaces that a status lists only while they have sessions."""
 
 
 @dataclass(kw_only=True, eq=False)
@@ -49,7 +50,7 @@ class Reports:
     load: LoadMeter
     sessions: SessionTable
     transports: SessionTransports
-    refusals: Refusals
+    refused: RefusedCommands
     rows: TenantRows
     guard: Guard
     fairness: Fairness | None
@@ -72,19 +73,26 @@ class Reports:
         # The tiers' counters wait for the log's lock.
         counters.update(await asyncio.to_thread(self.counters) if self.lower else self.counters())
         words = self.lanes.tenant_counts()
+        traffic = self.rows.traffic(words)
         stats = AgentStats(
             uptime_ms=(self.clock() - self._started_at) // 1_000_000,
             sessions=len(self.sessions),
             max_sessions=self.sessions.max_sessions,
             draining=self.sessions.draining,
             store=self.blocks.store.stats(),
-            namespaces=self._namespaces(words),
+            namespaces=[
+                NamespaceStats(namespace, sessions, traffic.get(namespace.name))
+                for namespace, sessions in self.sessions.namespaces()
+                if sessions or namespace.name.rpartition("/")[2] not in _OF_TOOLS
+            ],
             traffic=traffic_of(words),
             commands=dict(commands),
             device_counters=dict(counters),
             starting=[] if self.conditions.has_reading else ["conditions"],
             conditions=self.conditions.present,
-            tenants=self.tenants.stats(self.blocks.stores, self.fairness),
+            tenants=self.tenants.stats(
+                self.blocks.stores, self.fairness, traffic, self.refused.by_tenant()
+            ),
             transports=self.transports.uses(),
             hosts=self.transports.hosts(),
             trouble_counters=[name for group in CORE_COUNTERS for name in group.troubles()],
@@ -101,15 +109,15 @@ class Reports:
         counters |= self.guard.counters()
         if self.fairness is not None:
             counters |= self.fairness.counters()
-        counters["refused_sessions"] = self.refusals.count
-        return counters | self.drops
+        counters["refused_sessions"] = self.guard.refused_sessions.count
+        return counters | self.refused.counters() | self.drops
 
     def figures(self) -> AgentFigures:
         """Return a snapshot for metrics. Call it before the agent stops, and not on its loop."""
         memory = self.lower.memory if self.lower is not None else None
         nvme = self.lower.nvme if self.lower is not None else None
         tenants, data = self.rows.names(), self.lanes.figures()
-        steps = self.customs.by_name.values()
+        steps, refused = self.customs.by_name.values(), self.refused.by_tenant()
         return AgentFigures(
             boot_id=self.boot_id,
             device=self.device_name(),
@@ -126,6 +134,7 @@ class Reports:
             nvme=_figures_of_nvme(nvme) if nvme is not None else None,
             evicted_ages=self.load.evicted_ages(),
             saved_tokens=self.rows.saved_tokens(data.tenants),
+            refused_commands={name: refused.get(name, 0) for name in self.tenants.entries},
             step_calls={(e.name, outcome): n for e in steps for outcome, n in e.calls.items()},
             step_ns={each.name: each.spent_ns for each in steps},
             transports=Counter(
@@ -134,21 +143,12 @@ class Reports:
             ),
         )
 
-    def details_for(self, peer: Peer) -> Details | None:
-        """Return nothing to a caller who could not get them by a status. Any thread may call."""
-        if not self.guard.shows_status_to(peer):
-            return None
-        tenants = self.tenants.stats(self.blocks.stores, self.fairness)
-        return Details(self.conditions.present, tenants, self.transports.hosts())
-
-    def _namespaces(self, words: Any) -> list[NamespaceStats]:
-        """Each namespace's sessions, and its traffic if it has a row in ``words``."""
-        stats = []
-        for namespace, sessions in self.sessions.namespaces():
-            row = self.rows.own_row_of(namespace.name)
-            traffic = None if row is None else traffic_of(words[row])
-            stats.append(NamespaceStats(namespace, sessions, traffic))
-        return stats
+    def headline(self) -> tuple[NamespaceTraffic, bool]:
+        """Return the traffic that totals show, and whether it is replays'. Any thread may call."""
+        words, names = self.lanes.tenant_counts(), self.rows.names()
+        of_replays = are_replays(name for row, name in names.items() if words[row].any())
+        rows = [row for row, name in names.items() if name.startswith(REPLAY) == of_replays]
+        return traffic_of(words[rows]), of_replays
 
 
 def _figures_of_lower(tier: MemoryBelow | NvmeTier) -> TierBelowFigures:

@@ -157,7 +157,8 @@ class NvmeTarget:
         self._agent.guard.trust.admit(peer, "nvmeof.listen")
 
     def note_refusal(self, host: str, reason: str) -> None:
-        """Audit a refused host."""
+        """Audit a refused host, and name it in a condition."""
+        self._agent.guard.refused_sessions.note(f"the NVMe host {host!r}", f"({reason})")
         self._agent.guard.note("refused_calls", host, "NvmeConnect", reason, "permission_denied")
 
     def on_loop[T](self, work: Coroutine[Any, Any, T]) -> Promise[T]:

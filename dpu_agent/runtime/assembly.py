@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack, ExitStack
+from concurrent.futures import CancelledError
+from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
@@ -22,12 +23,14 @@ from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.core.long_tasks import LongTasks
 from dpu_agent.core.open_tiers import OpenedTiers
 from dpu_agent.data.fairness.shares import Fairness
+from dpu_agent.data.worker import WorkerDeadError
 from dpu_agent.offload.opening import Offload
 from dpu_agent.runtime.features import features_of
 from dpu_agent.runtime.reload import Reloader
 from dpu_agent.runtime.starting import StartProbes
 from dpu_agent.security.guard import Guard
 from dpu_agent.security.upkeep import follow_certificate, follow_policy, follow_rejections
+from dpu_agent.telemetry.metrics.dashboard import Details
 from dpu_agent.telemetry.metrics.figures import AgentFigures
 from dpu_agent.telemetry.metrics.history import History
 from dpu_agent.telemetry.metrics.server import MetricsServer
@@ -35,12 +38,14 @@ from dpu_agent.telemetry.tracing import CommandSpans
 from dpu_agent.tenants.table import Tenants
 from dpu_agent.tiers.policy_memory import PolicyMemory
 from kvlane.base.settings.config import load_mapping
+from kvlane.base.system.peers import Peer
 from kvlane.base.tracing import SpanExport
 from kvlane.capsule import BOOT_ID_BYTES
 from kvlane.transport.verbs.backends import options_type
 from kvlane.transport.verbs.transports import device_for
 
 _SAVE_EVERY_S = 300.0
+_STATUS_PATIENCE_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +110,7 @@ async def listen_and_start(
     opi, scraped_at = OpiServices(agent), ""
     services = [*opi.additions(), *(add for each in parts.features for add in each.services())]
     if config.metrics.listen:
-        history = History(agent.lanes.traffic, parts.environment.now_s)
+        history = History(agent.reports.headline, parts.environment.now_s)
         agent.supervisor.start("history", history.keep_reading)
         figures = partial(_figures, parts)
         metrics = MetricsServer(
@@ -113,7 +118,7 @@ async def listen_and_start(
             figures,
             history.windows,
             agent.guard.trust,
-            agent.reports.details_for,
+            partial(_details, agent, asyncio.get_running_loop()),
         )
         undo.push_async_callback(asyncio.to_thread, metrics.close)
         scraped_at = metrics.address
@@ -210,6 +215,15 @@ async def _equip_lanes(parts: AgentParts, undo: AsyncExitStack) -> None:
         from dpu_agent.core.frame_purge import FramePurge
 
         await agent.purge_by(FramePurge(key_directory, parts.blocks).purge)
+
+
+def _details(agent: Agent, loop: asyncio.AbstractEventLoop, peer: Peer) -> Details | None:
+    """Get a status in a page's thread; none if a stuck lane holds it up."""
+    asked = asyncio.run_coroutine_threadsafe(agent.stats(), loop)
+    with suppress(TimeoutError, CancelledError, WorkerDeadError):
+        return Details(asked.result(_STATUS_PATIENCE_S), agent.guard.shows_status_to(peer))
+    asked.cancel()
+    return None
 
 
 def _figures(parts: AgentParts) -> AgentFigures:

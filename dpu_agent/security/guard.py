@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from dpu_agent.base.interface import AgentStats, Applicant
+from dpu_agent.base.refusals import Refusals
 from dpu_agent.base.tenant_names import names_of
 from dpu_agent.data.fairness.terms import SessionTerms
 from dpu_agent.security.audit import AuditLog
@@ -73,14 +74,16 @@ class Guard:
             self.policy_content = read_policy_file(path)
             self.policy = parse_policy(self.policy_content, path)
         self.sessions: dict[int, Applicant] = {}
+        self.refused_sessions = Refusals("sessions_refused")
         self._audit_every = audit.data_every if audit.file else 0
         self._counts: Counter[str] = Counter()
         self._lock = threading.Lock()
         self.audit = AuditLog(audit)
 
     def troubles(self) -> dict[str, str]:
-        """Return the causes of the conditions of policy, certificate and callers, by name."""
-        causes = {**self.trust.refusals.causes(), "policy_refused": self.policy_problem}
+        """Return the causes of the conditions of policy, certificate, callers and sessions."""
+        causes = self.trust.refusals.causes() | self.refused_sessions.causes()
+        causes["policy_refused"] = self.policy_problem
         if self.tls is not None:
             end = self.tls.files.near_end()
             causes["certificate_expires"] = end and f"{self.tls.path}: {end}"

@@ -96,6 +96,11 @@ class TenantConfig:
         quota = TenantQuota(**{f.name: getattr(self, f.name) for f in fields(TenantQuota)})
         return None if quota == TenantQuota() else quota
 
+    def changed(self) -> dict[str, str]:
+        """Return the settings that differ from their defaults, as texts."""
+        values = ((each, getattr(self, each.name)) for each in fields(self))
+        return {each.name: str(value) for each, value in values if value != each.default}
+
     def policy_in(self, tier: str) -> str:
         """Return the policy for ``store``, ``hbm`` or ``nvme``; empty means the tier's own."""
         return str(getattr(self, f"{tier}_policy") or self.policy)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import fields
 
 from dpu_agent.base.tenant_names import names_of
 from dpu_agent.offload.config import OffloadConfig
@@ -29,6 +28,7 @@ class TenantSections:
         self, entries: Mapping[str, TenantConfig], offload: OffloadConfig | None = None
     ) -> None:
         """Raise ``ConfigError`` if the entries contradict each other or the section ``offload``."""
+        self.entries = entries
         self._config = {name: entry for name, entry in entries.items() if entry.share}
         _check(entries, self._config)
         self._offload = offload = offload or OffloadConfig()
@@ -69,10 +69,10 @@ class TenantSections:
 def _check_customer(name: str, entry: TenantConfig) -> None:
     if not labelled_customer(name):
         raise ConfigError(f"tenants.{name} is no customer's name; copy it from `kvlane customer`")
-    for each in fields(entry):
-        if each.name not in _FOR_CUSTOMERS and getattr(entry, each.name) != each.default:
+    for setting in entry.changed():
+        if setting not in _FOR_CUSTOMERS:
             raise ConfigError(
-                f"tenants.{name}.{each.name} has no effect on a customer; set it for its tenant"
+                f"tenants.{name}.{setting} has no effect on a customer; set it for its tenant"
             )
 
 

@@ -5,10 +5,12 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Protocol
 
-from dpu_agent.base.interface import TenantStats
+from dpu_agent.base.interface import NamespaceTraffic, TenantStats
+from dpu_agent.base.tenant_names import names_of
 from dpu_agent.cache.policy.base import EvictionPolicy
 from dpu_agent.cache.policy.tenant_shares import Owner, TenantShares, entitled_slots
 from dpu_agent.cache.store import BlockStore
@@ -46,11 +48,23 @@ class Tenants(TenantSections):
         super().__init__(entries, offload)
         self.sources = Sources(list(self._config), self.quotas, *self.customer_limits)
 
-    def stats(self, stores: Sequence[BlockStore], fairness: Fairness | None) -> list[TenantStats]:
-        """Describe each tenant that the settings name. ``stores`` has the agent's tiers."""
-        rows = []
+    def stats(
+        self,
+        stores: Sequence[BlockStore],
+        fairness: Fairness | None,
+        traffic: Mapping[str, NamespaceTraffic],
+        refused: Mapping[str, int],
+    ) -> list[TenantStats]:
+        """Describe each tenant that the settings name. ``stores`` has the agent's tiers.
+
+        ``traffic`` is by namespace, and ``refused`` counts commands by tenant.
+        """
+        rows, covered = [], defaultdict(list)
+        for namespace, moved in traffic.items():
+            for name in names_of(namespace):
+                covered[name].append(moved)
         figures = [{each.name: each for each in store.shares()} for store in stores]
-        for name in {**self._config, **self.quotas, **self.pipelines}:
+        for name in {**self._config, **self.quotas, **self.pipelines, **self.entries}:
             own = [tier[name] for tier in figures if name in self._config]
             quota = self.quotas.get(name, TenantQuota())
             rows.append(
@@ -66,6 +80,9 @@ class Tenants(TenantSections):
                     in_flight=quota.in_flight,
                     offload_cores=quota.offload_cores,
                     pipeline=self.steps_of(name),
+                    settings=self.entries[name].changed(),
+                    traffic=NamespaceTraffic.sum_of(covered[name]),
+                    refused_commands=refused.get(name, 0),
                 )
             )
         return rows

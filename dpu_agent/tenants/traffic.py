@@ -43,6 +43,7 @@ class TenantRows:
         """By name: the tokens that hosts have reported, less those that short blocks lack."""
         self._saved: dict[str, int] = {}
         self._left_out: str | None = None
+        self._has_overflowed = False
 
     def leave_out(self, name: str | None) -> None:
         """Count the later sessions of one namespace for nobody, or with None all again."""
@@ -55,6 +56,7 @@ class TenantRows:
             row = min(len(self._rows) - 1, MAX_TENANTS)
             if row != OTHER_TENANTS:
                 self._rows[name] = row
+            self._has_overflowed |= row == OTHER_TENANTS
         if row not in self._names:
             self._names[row] = OTHER if row == OTHER_TENANTS else name
         return row
@@ -105,12 +107,15 @@ class TenantRows:
 
     def label_of(self, name: str) -> str:
         """Return the name under which a namespace is counted. Any thread may call."""
-        return OTHER if self.own_row_of(name) is None else name
+        return name if name in self._rows else OTHER
 
-    def own_row_of(self, name: str) -> int | None:
-        """Return a tenant's own row, or None if it has none."""
-        row = self._rows.get(name, OTHER_TENANTS)
-        return None if row == OTHER_TENANTS else row
+    def traffic(self, words: Words) -> dict[str, NamespaceTraffic]:
+        """Return the traffic of each namespace that shares its rows with no other."""
+        rows: dict[str, list[int]] = {}
+        for row, name in self.names().items():
+            if name != OTHER or not self._has_overflowed:
+                rows.setdefault(name, []).append(row)
+        return {name: traffic_of(words[own]) for name, own in rows.items()}
 
     def names(self) -> Mapping[int, str]:
         """Return the names of the used rows."""

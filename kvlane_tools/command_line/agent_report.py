@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -11,7 +10,9 @@ from typing import Any
 from google.protobuf.message import Message
 from rich.table import Table
 
-from dpu_agent.base.hit_rate import hit_rate_of, lacked_keys
+from dpu_agent.base.hit_rate import REPLAY, hit_rate_of, lacked_keys
+from dpu_agent.base.report.tenants import settings_text
+from dpu_agent.base.report.trouble import mended_among, trouble_among
 from dpu_agent.base.report.units import bytes_text
 from host_driver.control import AgentCapabilities
 from kvlane.control.v1 import control_pb2
@@ -19,22 +20,12 @@ from kvlane_tools.report.terminal import cell, pairs_table
 
 Value = str | int | bool | list[str]
 
-_MENDED = re.compile(
-    r"^(retransmitted_packets|local_ack_timeout_err|(packet|implied_nak)_seq_err|out_of_sequence"
-    r"|rnr_nak_(sent|retry_err))$"
-)
-"""Counters of packet loss that the NIC repairs by retransmitting."""
-_TROUBLE = re.compile(
-    r"_err(ors?)?$|_error$|fail|invalid|lost|overflow|dropped|damaged|unread|no_room|refused"
-    r"|aborted|policy_faults|full_|evicted_persistent|^link_psp_|reads_off|^tcp_timeouts"
-    r"|^rx_(runt|icrc|bad|unknown|wrong|no_receive|too_long|uc_gap)"
-)
-"""Error counters of the store, its tiers and the NIC."""
 _LABELS = {
     "version": "version of the control API",
     "hits": "hits of RETRIEVE",
     "misses": "misses of RETRIEVE",
 }
+_RATES = "gb_per_s", "in_flight", "offload_cores"
 _DESCRIPTOR_FIELDS = ("name", "model", "kv_dtype", "block_bytes")
 _TRAFFIC_TITLES = {
     "keys_looked_up": "looked up",
@@ -150,23 +141,54 @@ class AgentReport:
         )
 
     @property
+    def replays(self) -> dict[str, Value]:
+        """The traffic of replays."""
+        return _sum([each for each in self.namespaces if str(each["name"]).startswith(REPLAY)])
+
+    @property
+    def is_replay(self) -> bool:
+        """Whether replays have made all traffic."""
+        return any(self.traffic.values()) and self.traffic == self.replays
+
+    @property
+    def counted(self) -> Mapping[str, Value]:
+        """The traffic without that of replays, unless there is no other."""
+        replays = {} if self.is_replay else self.replays
+        return {name: number(self.traffic, name) - number(replays, name) for name in self.traffic}
+
+    @property
     def lookups(self) -> LookupCounts:
-        """The key counts of all hosts."""
-        return LookupCounts.of(self.traffic)
+        """The key counts of that traffic."""
+        return LookupCounts.of(self.counted)
 
     @property
     def trouble(self) -> dict[str, int]:
         """Nonzero counters of errors that were not repaired."""
-        found = _above_zero({**self.store, **self.device_counters}, _TROUBLE)
-        found |= {
-            name: n for name in self.trouble_counters if (n := number(self.device_counters, name))
-        }
-        return {name: value for name, value in found.items() if not _MENDED.search(name)}
+        return trouble_among({**self.store, **self.device_counters}, self.trouble_counters)
 
     @property
     def mended(self) -> dict[str, int]:
         """Nonzero counters of lost and retransmitted packets."""
-        return _above_zero(self.device_counters, _MENDED)
+        return mended_among(self.device_counters)
+
+    def tenant_text(self, tenant: Mapping[str, Any]) -> str:
+        """Describe a tenant's settings and use."""
+        lower = [tier for tier in ("memory", "nvme") if f"{tier}_blocks" in self.device_counters]
+        tiers = ["hbm" if "memory" in lower else "memory", *lower]
+        sizes = zip(tiers, tenant["used_bytes"], tenant["share_bytes"], strict=False)
+        held = [f"{bytes_text(used)} of its {bytes_text(most)} in {at}" for at, used, most in sizes]
+        if limit := tenant["most_stored_bytes"]:
+            held.append(f"{bytes_text(tenant['stored_bytes'])} of its quota of {bytes_text(limit)}")
+        # An agent of an earlier release sends only these settings.
+        older = {name: f"{tenant[name]:g}" for name in _RATES if tenant[name]}
+        steps = {"pipeline": tenant["pipeline"]} if tenant["pipeline"] else {}
+        parts = (
+            ", ".join(held),
+            settings_text(older | tenant["settings"] | steps),
+            moved_text(tenant["traffic"]) if any(tenant["traffic"].values()) else "",
+            tenant["refused_commands"] and f"refused commands: {tenant['refused_commands']:,}",
+        )
+        return "; ".join(filter(None, parts))
 
     def to_tables(self) -> list[Table]:
         """Return all figures, in one table for each non-empty part."""
@@ -178,6 +200,7 @@ class AgentReport:
                 f"{each['address']} over {each['transport']}".lstrip(): each["sessions"]
                 for each in self.hosts
             },
+            "tenants": {each["name"]: self.tenant_text(each) for each in self.tenants},
             "store": self.store,
             "conversations": self.conversations,
             "commands": self.commands,
@@ -192,16 +215,18 @@ class AgentReport:
         """Return all figures as one JSON object."""
         figures = {name: getattr(self, name) for name in self.__slots__}
         del figures["trouble_counters"]
-        hit_rate = self.lookups.hit_rate
-        return json.dumps({**figures, "hit_rate": hit_rate, "trouble": self.trouble})
+        figures |= {"hit_rate": self.lookups.hit_rate, "is_replay": self.is_replay}
+        return json.dumps({**figures, "trouble": self.trouble})
 
 
 def _fields_of(message: Message) -> dict[str, Value]:
     return {field.name: getattr(message, field.name) for field in message.DESCRIPTOR.fields}
 
 
-def _above_zero(counters: Mapping[str, Value], names: re.Pattern[str]) -> dict[str, int]:
-    return {name: n for name in counters if (n := number(counters, name)) and names.search(name)}
+def moved_text(traffic: Mapping[str, Value]) -> str:
+    """Say how many bytes hosts have moved each way."""
+    ways = "stored", "retrieved"
+    return ", ".join(f"{bytes_text(number(traffic, f'{way}_bytes'))} {way}" for way in ways)
 
 
 def _sum(namespaces: Sequence[Mapping[str, Value]]) -> dict[str, Value]:
@@ -265,4 +290,5 @@ _BY_TIER = ("blocks", "share_blocks", "used_bytes", "share_bytes")
 
 def _tenant_fields(tenant: control_pb2.TenantStats) -> dict[str, Any]:
     lists = {name: list(getattr(tenant, name)) for name in _BY_TIER}
-    return {each.name: getattr(tenant, each.name) for each in tenant.DESCRIPTOR.fields} | lists
+    nested = {"settings": dict(tenant.settings), "traffic": _fields_of(tenant.traffic)}
+    return {**_fields_of(tenant), **lists, **nested}

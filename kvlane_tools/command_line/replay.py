@@ -20,6 +20,7 @@ from click.core import ParameterSource
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
+from dpu_agent.base.hit_rate import REPLAY
 from dpu_agent.base.report.page import check_can_write, write_page
 from dpu_agent.base.report.run import RunCommand, run_of
 from dpu_agent.base.tier_sizes import DRAM, parse_policies, parse_tiers
@@ -99,7 +100,7 @@ class ReplayJob:
         """A namespace named after the block size, because two sizes cannot share one."""
         tokens = self.options.block_tokens
         return Namespace(
-            name=f"kvlane-replay-{self.options.block_bytes}-{tokens}",
+            name=f"{REPLAY}{self.options.block_bytes}-{tokens}",
             model="payload-from-key",
             layout=PADDED,
             block_tokens=tokens,

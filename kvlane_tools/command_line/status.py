@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
-from typing import Any
 
 import click
 from rich import box
@@ -17,14 +16,20 @@ from dpu_agent.base.report.units import (
     bytes_text,
     drive_writes_text,
     duration_text,
-    rate_quotas_text,
 )
+from dpu_agent.data.counting import MAX_TENANTS
 from host_driver.control import ControlClient
 from kvlane.control.choices import EXPOSED, POLICY, PSP, TLS
 from kvlane.errors import AgentUnreachableError, DeadlineError
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import reaches_agent
-from kvlane_tools.command_line.agent_report import AgentReport, LookupCounts, Value, number
+from kvlane_tools.command_line.agent_report import (
+    AgentReport,
+    LookupCounts,
+    Value,
+    moved_text,
+    number,
+)
 from kvlane_tools.command_line.remedies import echo_remedies
 from kvlane_tools.report.terminal import cell, terminal_lines, terminal_text
 
@@ -105,6 +110,9 @@ def screen(report: AgentReport, lines: int) -> list[Table | Text]:
     most = max(3, (lines - _LINES_BESIDE_NAMESPACES) // _LINES_OF_A_NAMESPACE)
     ordered = sorted(report.namespaces, key=_interest, reverse=True)
     parts: list[Table | Text] = [head, Text(), _namespaces(ordered[:most])]
+    if len(ordered) > MAX_TENANTS and not all("keys_looked_up" in e for e in ordered[:most]):
+        told = f"Until the agent restarts, only its first {MAX_TENANTS} namespaces have figures."
+        parts.append(Text(told))
     hidden = len(ordered) - most
     if hidden > 0:
         parts.append(Text(f"{hidden:,} more namespaces: see kvlane status --all"))
@@ -118,20 +126,15 @@ def overview(report: AgentReport) -> Iterator[tuple[str, str]]:
     if report.members:
         yield "cluster", _cluster(report.members)
     yield from _security(report.agent["features"])
-    lookups = report.lookups
-    rate = lookups.hit_rate
-    counts = f"{lookups.retrieved:,} retrieved of {lookups.lacked:,} blocks that hosts lacked"
-    yield "hit rate", "no lookups yet" if rate is None else f"{rate:.1%}, {counts}"
-    if report.hit_curve and lookups.lacked:
-        yield from _hit_curve(**report.hit_curve)
-    yield "room", _room(report.store, number(report.agent, "max_block_bytes"))
+    yield from _hits(report)
+    yield "room", _room(report.store)
     yield from _lower_tiers(report.device_counters)
     if "nvme_device_bytes" in report.device_counters:
         yield "SSD wear", _wear(report.device_counters, number(report.agent, "uptime_ms"))
-    for tenant in report.tenants[:_MOST_TENANTS]:
-        yield "tenant", _tenant(tenant, report.device_counters)
+    for tenant in sorted(report.tenants, key=lambda e: not e["refused_commands"])[:_MOST_TENANTS]:
+        yield "tenant", f"{tenant['name']}: {report.tenant_text(tenant)}".removesuffix(": ")
     if (more := len(report.tenants) - _MOST_TENANTS) > 0:
-        yield "tenant", f"{more:,} more; --json lists them"
+        yield "tenant", f"{more:,} more; kvlane status --all lists them"
     if (chats := report.conversations).get("kept"):
         held = f"{chats['held']:,} held with {bytes_text(chats['held_bytes'])}"
         if displaced := chats.get("displaced_total"):
@@ -141,8 +144,7 @@ def overview(report: AgentReport) -> Iterator[tuple[str, str]]:
         hosts, queues = (number(counters, f"nvmeof_{n}") for n in ("controllers", "connections"))
         proof = "DH-HMAC-CHAP" if counters["nvmeof_authenticates"] else "no authentication"
         yield "NVMe-oF", f"{hosts:,} controllers, {queues:,} connections; {proof}; not encrypted"
-    stored, retrieved = _moved(report.traffic)
-    yield "moved", f"{stored} stored, {retrieved} retrieved"
+    yield "moved", moved_text(report.counted) + _whose(report)
     yield (
         "trouble",
         ", ".join(filter(None, [*report.conditions, _listed(report.trouble)])) or "none",
@@ -151,27 +153,40 @@ def overview(report: AgentReport) -> Iterator[tuple[str, str]]:
         yield "sent again", _listed(report.mended)
     release = report.agent["kvlane_version"]
     named = f"kvlane {release}, " if release else ""
-    yield "agent", f"{named}control API {report.agent['version']}"
+    longest = f"block size limit {bytes_text(number(report.agent, 'max_block_bytes'))}"
+    yield "agent", f"{named}control API {report.agent['version']}; {longest}"
     yield from _transports(report)
     yield "device", str(report.agent["device"])
 
 
-def _hit_curve(
-    capacity_bytes: int, hit_rates: Mapping[str, float], misses: Mapping[str, float]
-) -> Iterator[tuple[str, str]]:
-    if not hit_rates:
-        yield "would hit", "too little traffic to predict other capacities"
+def _whose(report: AgentReport) -> str:
+    if report.is_replay:
+        return " (replay)"
+    return " (without replays)" if any(report.replays.values()) else ""
+
+
+def _hits(report: AgentReport) -> Iterator[tuple[str, str]]:
+    lookups, curve = report.lookups, report.hit_curve
+    if (rate := lookups.hit_rate) is None:
+        yield "hit rate", "no lookups yet" + _whose(report)
         return
-    others = (
-        f"{rate:.0%} {capacity_text(factor, capacity_bytes, before='with ')}"
-        for factor, rate in hit_rates.items()
-        if factor != "1"
-    )
-    yield "would hit", ", ".join(others)
-    causes = (
-        f"{misses[cause]:.1%} {text}" for cause, text in MISS_CAUSES.items() if cause in misses
-    )
-    yield "misses", ", ".join(causes)
+    counts = f"hosts needed {_counted(lookups.lacked, 'block')} and loaded {lookups.retrieved:,}"
+    yield "hit rate", f"{rate:.1%}{_whose(report)}; {counts}"
+    if curve and not curve["hit_rates"]:
+        yield "would hit", "too little traffic to predict other capacities"
+    elif curve:
+        whose = " (with replays)" if any(report.replays.values()) and not report.is_replay else ""
+        others = (
+            f"{rate:.0%} {capacity_text(factor, curve['capacity_bytes'], before='with ')}"
+            for factor, rate in curve["hit_rates"].items()
+            if factor != "1"
+        )
+        yield "would hit", ", ".join(others) + whose
+        misses = curve["misses"]
+        causes = (
+            f"{misses[cause]:.1%} {text}" for cause, text in MISS_CAUSES.items() if cause in misses
+        )
+        yield "misses", ", ".join(causes) + whose
 
 
 def _transports(report: AgentReport) -> Iterator[tuple[str, str]]:
@@ -179,27 +194,10 @@ def _transports(report: AgentReport) -> Iterator[tuple[str, str]]:
     if served and isinstance(served, list):
         yield "transports", ", ".join(served)
     for use in report.transports[:_MOST_CHOICES]:
-        noun = "session" if use["sessions"] == 1 else "sessions"
         reason = use["reason"] or "the host gives no reason"
-        yield f"over {use['name']}", f"{use['sessions']} {noun} ({reason})"
+        yield f"over {use['name']}", f"{_counted(number(use, 'sessions'), 'session')} ({reason})"
     if (more := len(report.transports) - _MOST_CHOICES) > 0:
         yield "", f"{more:,} more reasons; --json lists them"
-
-
-def _tenant(tenant: Mapping[str, Any], counters: Mapping[str, Value]) -> str:
-    lower = [tier for tier in ("memory", "nvme") if f"{tier}_blocks" in counters]
-    tiers = ["hbm" if "memory" in lower else "memory", *lower]
-    sizes = zip(tiers, tenant["used_bytes"], tenant["share_bytes"], strict=False)
-    held = [f"{bytes_text(used)} of its {bytes_text(share)} in {at}" for at, used, share in sizes]
-    limit = tenant["most_stored_bytes"]
-    rates = rate_quotas_text(tenant["gb_per_s"], tenant["in_flight"], tenant["offload_cores"])
-    parts = (
-        ", ".join(held),
-        limit and f"{bytes_text(tenant['stored_bytes'])} of its quota of {bytes_text(limit)}",
-        rates and f"at most {rates}",
-        tenant["pipeline"],
-    )
-    return f"{tenant['name']}: {'; '.join(filter(None, parts)) or 'a weight'}"
 
 
 def _cluster(members: Mapping[str, int]) -> str:
@@ -219,6 +217,10 @@ def _security(features: Value) -> Iterator[tuple[str, str]]:
         yield "security", f"mutual TLS; {packets}; {'a' if POLICY in names else 'no'} policy"
 
 
+def _counted(count: int, noun: str) -> str:
+    return f"{count:,} {noun}{'s' * (count != 1)}"
+
+
 def _listed(counters: Mapping[str, int]) -> str:
     return ", ".join(f"{name} {count:,}" for name, count in counters.items())
 
@@ -231,20 +233,19 @@ def _state(report: AgentReport) -> str:
     if "blocks_withheld" in report.conditions:
         state = "fenced, takes no sessions"
     sessions, most = number(agent, "sessions"), number(agent, "max_sessions")
-    noun = "session" if (most or sessions) == 1 else "sessions"
-    count = f"{sessions:,} of {most:,}" if most else f"{sessions:,}"
-    return f"{state}; {count} {noun}; up {duration_text(number(agent, 'uptime_ms'))}"
+    count = f"{sessions:,} of " * bool(most) + _counted(most or sessions, "session")
+    return f"{state}; {count}; up {duration_text(number(agent, 'uptime_ms'))}"
 
 
-def _room(store: Mapping[str, Value], max_block_bytes: int) -> str:
+def _room(store: Mapping[str, Value]) -> str:
     blocks, slot_bytes = number(store, "blocks"), number(store, "block_bytes")
     used, capacity = number(store, "used_bytes"), number(store, "capacity_bytes")
     if not capacity:  # an agent with equal slots
         used, capacity = blocks * slot_bytes, number(store, "capacity_blocks") * slot_bytes
     share = f" ({used / capacity:.0%})" if capacity else ""
     return (
-        f"{bytes_text(used)} of {bytes_text(capacity)} used{share}; {blocks:,} blocks "
-        f"up to {bytes_text(max_block_bytes)}; {number(store, 'evicted'):,} evicted"
+        f"{bytes_text(used)} of {bytes_text(capacity)} used{share} by {_counted(blocks, 'block')}; "
+        f"{number(store, 'evicted'):,} evicted"
     )
 
 
@@ -254,7 +255,7 @@ def _lower_tiers(counters: Mapping[str, Value]) -> Iterator[tuple[str, str]]:
             blocks, evicted = (number(counters, f"{tier}_{name}") for name in ("blocks", "evicted"))
             free = counters.get(f"{tier}_free_bytes")
             room = f", {bytes_text(free)} free" if isinstance(free, int) else ""
-            yield tier, f"{blocks:,} blocks{room}; {evicted:,} evicted"
+            yield tier, f"{_counted(blocks, 'block')}{room}; {evicted:,} evicted"
     if "nvme_parity" in counters:
         parity, lost = (number(counters, f"nvme_{name}") for name in ("parity", "lost_directories"))
         yield "parity", f"lost directories: {lost}; {parity - lost} more may be lost"
@@ -303,9 +304,5 @@ def _traffic(namespace: Mapping[str, Value]) -> tuple[str, ...]:
     if "keys_looked_up" not in namespace:
         return sessions, "", "", ""
     rate = LookupCounts.of(namespace).hit_rate
-    return sessions, "-" if rate is None else f"{rate:.1%}", *_moved(namespace)
-
-
-def _moved(traffic: Mapping[str, Value]) -> tuple[str, str]:
-    stored, retrieved = number(traffic, "stored_bytes"), number(traffic, "retrieved_bytes")
-    return bytes_text(stored), bytes_text(retrieved)
+    moved = (bytes_text(number(namespace, f"{way}_bytes")) for way in ("stored", "retrieved"))
+    return sessions, "-" if rate is None else f"{rate:.1%}", *moved

@@ -236,7 +236,8 @@ def _plot(chart: Chart) -> list[str]:
     gaps = [x for line in chart.lines for x in line.gaps]
     x_axis = axis_around([x for x, _ in points] + [*gaps, *chart.x_labels], is_log=chart.x_is_log)
     margin = _RIGHT_WITH_LABELS if chart.label_ends else _RIGHT
-    frame = _Frame(x_axis, axis_from_zero(y for _, y in points), WIDTH - margin)
+    heights = [y for _, y in points if y] or [100.0] * chart.y_name.startswith("%")
+    frame = _Frame(x_axis, axis_from_zero(heights), WIDTH - margin)
     parts = [*_y_axis(chart, frame), *_x_axis(chart, frame)]
     drawn = list(zip(chart.lines, styles(chart.lines), strict=True))
     # Draw the chosen line last, so that it lies on top.

@@ -53,13 +53,3 @@ def duration_text(milliseconds: int) -> str:
         if count or parts:
             parts.append(f"{count} {unit}")
     return " ".join(parts[:2]) or "0 s"
-
-
-def rate_quotas_text(gb_per_s: float, in_flight: int, offload_cores: float) -> str:
-    """Format those of a tenant's quotas of traffic that are set."""
-    parts = (
-        gb_per_s and f"{gb_per_s:g} GB/s",
-        in_flight and f"{in_flight:,} in flight",
-        offload_cores and f"{offload_cores:g} offload cores",
-    )
-    return ", ".join(str(part) for part in parts if part)

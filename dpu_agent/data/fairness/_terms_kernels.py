@@ -16,8 +16,12 @@ from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.kernels.native.rawmem import words_at
 from kvlane.kernels.native.records import NULL
 
-BAD_REGION = -1
-"""The outcome of a command that was executed, but named memory outside its regions."""
+_REFUSED_BLOCKS = (
+    KeyStatus.BAD_LENGTH.value,
+    KeyStatus.CHECKSUM_MISMATCH.value,
+    KeyStatus.NOT_PERSISTENT.value,
+    KeyStatus.BAD_DATA.value,
+)
 _UNMOVED = (
     KeyStatus.EXISTS.value,
     KeyStatus.NOT_FOUND.value,
@@ -87,17 +91,23 @@ def settle_quota(command: Command, now: int) -> None:
 
 @kernel
 def _outcome_of(command: Command) -> int:
-    if command.status == CommandStatus.OK.value and capsules.moves_payload(command.opcode):
-        results = capsules.results_of(command)
+    """Return the command's status, or the negated one of a key that was refused."""
+    outcome = int(command.status)
+    if outcome == CommandStatus.OK.value and capsules.moves_payload(command.opcode):
+        results, is_store = capsules.results_of(command), command.opcode == Opcode.STORE.value
         for i in range(len(results)):
-            if results[i].status == KeyStatus.BAD_REGION.value:
-                return BAD_REGION
-    return int(command.status)
+            status = as_int(results[i].status)
+            if status == KeyStatus.BAD_REGION.value:
+                return -int(status)
+            is_refused = is_store and status in _REFUSED_BLOCKS
+            if is_refused and capsules.descriptor_of(command, i).length > 0:
+                outcome = -int(status)
+    return outcome
 
 
 @kernel
 def note_report(server: Server, connection: Connection, command: Command) -> None:
-    """Note a refused or sampled command. Samples wait for a batch, or for the loop's return."""
+    """Note a refused or sampled command. Reports wait for a batch, or for the loop's return."""
     outcome = _outcome_of(command)
     is_refused = outcome != CommandStatus.OK.value
     if is_refused or (connection.audit_every and command.number % connection.audit_every == 0):
@@ -106,5 +116,5 @@ def note_report(server: Server, connection: Connection, command: Command) -> Non
         report.session, report.opcode = connection.session, command.opcode
         report.key_count, report.outcome = command.key_count, outcome
         server.report_count += 1
-        if is_refused or server.report_count >= REPORT_BATCH:
+        if server.report_count >= REPORT_BATCH:
             server.attention = 1

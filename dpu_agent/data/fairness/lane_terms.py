@@ -10,19 +10,22 @@ from typing import Any
 import numpy as np
 
 from dpu_agent.base.tenant_names import tenant_of
-from dpu_agent.data.fairness._terms_kernels import BAD_REGION
 from dpu_agent.data.fairness.config import FairnessConfig
 from dpu_agent.data.fairness.customers import ANY_TENANT
 from dpu_agent.data.fairness.shares import Fairness
 from dpu_agent.data.fairness.terms import SessionTerms
 from dpu_agent.data.state import REPORT, REPORT_BATCH
-from kvlane.capsule import CommandStatus, Opcode
+from kvlane.capsule import CommandStatus, KeyStatus, Opcode
 from kvlane.customers import BY_SALT, tenant_bits
 
 OnReport = Callable[[int, str, int, str], None]
 """Takes a session's id, the opcode's name, the number of keys and the outcome."""
 _OPCODE_NAMES = {opcode.value: opcode.name for opcode in Opcode}
-_OUTCOMES = {BAD_REGION: "bad_region"} | {each.value: each.name.lower() for each in CommandStatus}
+_OUTCOMES = (
+    {-each.value: each.name.lower() for each in KeyStatus}
+    | {-KeyStatus.BAD_LENGTH.value: "too_long"}
+    | {each.value: each.name.lower() for each in CommandStatus}
+)
 _log = logging.getLogger(__name__)
 
 

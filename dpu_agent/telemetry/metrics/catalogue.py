@@ -44,6 +44,7 @@ _MEANINGS = {
         "kvlane_lane_busy_seconds_total lane": "time in which a lane has worked, without polling",
     },
     "Security and fairness": {
+        "kvlane_tenant_refused_commands_total namespace": "refused commands of a tenant",
         "kvlane_certificate_expiry_timestamp_seconds": (
             "the earliest end of the TLS certificate in use and its issuers, as Unix time"
         ),
@@ -154,6 +155,7 @@ _MEANINGS = {
         "kvlane_namespace_sessions namespace transport": "the same by namespace and transport",
         "kvlane_draining": "1 while the agent refuses new sessions, else 0",
         "kvlane_condition condition": "1 while the agent has this condition, else 0",
+        "kvlane_condition_info condition remedy": "1 for each present condition",
     },
 }
 """Heading -> a metric's name and labels -> its help text."""

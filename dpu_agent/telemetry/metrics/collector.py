@@ -171,6 +171,10 @@ class AgentCollector(Collector):
         page.add("kvlane_draining", int(figures.draining))
         for name in REMEDIES:
             page.add("kvlane_condition", int(name in figures.conditions), name)
+        for name in figures.conditions:
+            page.add("kvlane_condition_info", 1, name, REMEDIES[name])
+        for name, count in figures.refused_commands.items():
+            page.add("kvlane_tenant_refused_commands_total", count, name)
 
 
 def names_of(figures: AgentFigures) -> dict[Depth, str]:

@@ -48,6 +48,8 @@ CORE_COUNTERS = (
             "sessions that were refused for a limit, a permission or their settings",
             is_trouble=True,
         ),
+        Count("too_long_stores", "commands with a block that was too long", is_trouble=True),
+        Count("refused_commands", "commands that were forbidden or malformed", is_trouble=True),
         Count(
             "security_refused_connections",
             "connections that were silent, too many, or meant for another agent",

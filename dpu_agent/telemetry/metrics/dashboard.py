@@ -1,29 +1,33 @@
 """The page that a browser gets at the metrics port.
 
-The port has no TLS and knows no certificates. So the page is made of a scrape's samples and their
-history, and has ``Details`` only for a caller who could get them by ``kvlane status``.
+The port has no TLS and knows no certificates. So the page shows a scrape's samples, their history
+and counters. Causes, settings and addresses are only for a caller who could run ``kvlane status``.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict
 from datetime import UTC, datetime
+from typing import NamedTuple
 
 from prometheus_client.core import Metric
 
-from dpu_agent.base.conditions import REMEDIES
 from dpu_agent.base.environment import THIS_MACHINE
-from dpu_agent.base.hit_rate import hit_rate_of
+from dpu_agent.base.hit_rate import REPLAY, are_replays, hit_rate_of
+from dpu_agent.base.interface import AgentStats
 from dpu_agent.base.report import page as html
 from dpu_agent.base.report.hit_curve import MISS_CAUSES, UNBOUNDED, capacity_text
 from dpu_agent.base.report.line_chart import Chart, Line
 from dpu_agent.base.report.over_time import TimeAxis, time_figure, unit_of_bytes
 from dpu_agent.base.report.page import Cell, Section, Text
-from dpu_agent.base.report.units import bytes_text, duration_text, rate_quotas_text
+from dpu_agent.base.report.tenants import settings_text
+from dpu_agent.base.report.trouble import trouble_among
+from dpu_agent.base.report.units import bytes_text, duration_text
 from dpu_agent.base.tier_sizes import REMOTE
+from dpu_agent.data.counting import MAX_TENANTS
 from dpu_agent.telemetry.metrics.collector import NVME
-from dpu_agent.telemetry.metrics.figures import Details
 from dpu_agent.telemetry.metrics.history import Window
 from dpu_agent.telemetry.metrics.live_page import HEAD, NOTICE
 from dpu_agent.tenants.traffic import OTHER
@@ -37,6 +41,13 @@ _REMEDIES_OF_MISSES = {
     "not_admitted": "A quota, the policy, the SSD write budget or a lack of room has refused it.",
     "not_loaded": "Computing was faster, an earlier block was missing, or a quota refused it.",
 }
+
+
+class Details(NamedTuple):
+    """The agent's status, and whether the caller may see all of it."""
+
+    stats: AgentStats
+    is_whole: bool
 
 
 class _Scrape:
@@ -59,12 +70,8 @@ class _Scrape:
             totals[labels[label]] += value
         return dict(totals)
 
-    def hit_rate_text(self, **wanted: str) -> str:
-        rate = hit_rate_of(
-            self.total("retrieved_blocks_total", **wanted),
-            self.total("lacked_blocks_total", **wanted),
-        )
-        return "-" if rate is None else f"{rate:.1%}"
+    def of(self, namespaces: Iterable[str], name: str, **wanted: str) -> float:
+        return sum(self.total(name, namespace=each, **wanted) for each in namespaces)
 
 
 def dashboard(
@@ -72,21 +79,32 @@ def dashboard(
 ) -> str:
     """Render the whole page of the agent that the browser knows by ``address``."""
     scrape = _Scrape(metrics)
+    moved, lacked = (scrape.by(f"{n}_total", "namespace") for n in ("host_bytes", "lacked_blocks"))
+    used = [name for name in moved if moved[name] or lacked[name]]
+    of_replays = are_replays(used)
+    counted = [name for name in used if name.startswith(REPLAY) == of_replays]
+    since = [_headline(scrape, counted), *_capacity(scrape)]
+    if counted != used:
+        since.insert(1, html.note("These totals leave replays out. The predictions include them."))
+    whose = " (replay)" * of_replays
     sections = [
         Section("Conditions", _conditions(scrape, details)),
-        Section("Since the start", [_headline(scrape), *_capacity(scrape)]),
-        Section("The last hour", [html.charts(list(_over_time(windows)))]),
+        Section("Trouble", list(_trouble(details))),
+        Section(f"Since the start{whose}", since),
+        Section(f"The last hour{whose}", [html.charts(list(_over_time(windows)))]),
         Section("Tiers", [_tiers(scrape)]),
-        Section("Tenants", [*_quotas(details), *_shares(scrape)]),
+        Section("Tenants", [*_tenants(details), *_shares(scrape)]),
         Section("Hosts", list(_hosts(scrape, details))),
         Section("Nodes", _members(scrape)),
-        Section("Namespaces", list(_namespaces(scrape))),
+        Section("Namespaces", list(_namespaces(scrape, details))),
     ]
     version = next(iter(scrape.by("build_info", "version")))
     title = f"kvlane agent at {address}" + ", draining" * bool(scrape.total("draining"))
     now = datetime.fromtimestamp(THIS_MACHINE.wall_ms() // 1000, UTC)
     told = f"Figures of {now:%Y-%m-%d %H:%M:%S} UTC, from kvlane {version}."
     if details is None:
+        told += " The agent's status is late, so causes, trouble and tenants are missing."
+    elif not details.is_whole:
         told += (
             " With TLS, only kvlane status shows quotas, hosts' addresses and"
             " the causes of conditions."
@@ -96,30 +114,46 @@ def dashboard(
 
 
 def _conditions(scrape: _Scrape, details: Details | None) -> list[str]:
-    if details is not None:
-        return [html.fault(name, f"{text}.") for name, text in details.conditions.items()]
-    names = [name for name, value in scrape.by("condition", "condition").items() if value]
+    if details is not None and details.is_whole:
+        return [html.fault(name, f"{text}.") for name, text in details.stats.conditions.items()]
     return [
-        html.fault(name, f"`kvlane status` has the cause. Remedy: {REMEDIES[name]}.")
-        for name in names
+        html.fault(each["condition"], f"`kvlane status` has the cause. Remedy: {each['remedy']}.")
+        for each, _ in scrape.rows("condition_info")
     ]
 
 
-def _tokens_text(scrape: _Scrape, **wanted: str) -> str:
-    counted = scrape.by("saved_tokens_total", "namespace")
-    retrieved = scrape.rows("retrieved_blocks_total", **wanted)
-    tokens = scrape.total("saved_tokens_total", **wanted)
-    if all(labels["namespace"] in counted for labels, blocks in retrieved if blocks):
-        return f"{tokens:,.0f}"
-    return f"at least {tokens:,.0f}" if tokens else "not counted"
+def _trouble(details: Details | None) -> Iterator[str]:
+    if details is None:
+        return
+    stats = details.stats
+    found = trouble_among(asdict(stats.store) | stats.device_counters, stats.trouble_counters)
+    if found:
+        rows = [[name, f"{count:,}"] for name, count in sorted(found.items())]
+        yield html.table(["counter", "since the start"], rows)
 
 
-def _headline(scrape: _Scrape) -> str:
+def _traffic(scrape: _Scrape, namespaces: Sequence[str]) -> dict[str, str]:
+    """Format the totals of some namespaces."""
+    tokens, retrieved, lacked = (
+        scrape.of(namespaces, f"{name}_total")
+        for name in ("saved_tokens", "retrieved_blocks", "lacked_blocks")
+    )
+    saved = f"{tokens:,.0f}"
+    unknown = set(namespaces).difference(scrape.by("saved_tokens_total", "namespace"))
+    if scrape.of(unknown, "retrieved_blocks_total"):
+        saved = f"at least {saved}" if tokens else "not counted"
+    rate = hit_rate_of(retrieved, lacked)
+    return {"tokens saved": saved, "hit rate": "-" if rate is None else f"{rate:.1%}"} | {
+        way: bytes_text(scrape.of(namespaces, "host_bytes_total", direction=way))
+        for way in ("retrieved", "stored")
+    }
+
+
+def _headline(scrape: _Scrape, namespaces: Sequence[str]) -> str:
+    traffic = _traffic(scrape, namespaces)
     facts = [
-        ("prefill tokens saved", _tokens_text(scrape)),
-        ("hit rate", scrape.hit_rate_text()),
-        ("retrieved", bytes_text(scrape.total("host_bytes_total", direction="retrieved"))),
-        ("stored", bytes_text(scrape.total("host_bytes_total", direction="stored"))),
+        ("prefill tokens saved", traffic.pop("tokens saved")),
+        *traffic.items(),
         ("conditions", f"{scrape.total('condition'):.0f}"),
         ("uptime", duration_text(int(1000 * scrape.total("uptime_seconds")))),
     ]
@@ -171,7 +205,6 @@ def _capacity(scrape: _Scrape) -> list[str]:
         lines=[Line("predicted", points, is_chosen=True), Line(UNBOUNDED, bound, is_bound=True)],
         x_labels={float(factor): name for factor, name in names.items() if factor != UNBOUNDED},
         x_is_log=True,
-        label_ends=True,
     )
     rows = [[names[each] + " (now)" * (each == "1"), f"{rate:.1%}"] for each, rate in rates.items()]
     curve = html.figure(chart, "From a sample of the keys.", ["capacity", "hit rate"], rows)
@@ -201,22 +234,28 @@ def _tiers(scrape: _Scrape) -> str:
     return html.table(["tier", "used", "capacity", "blocks", "retrieved", "evicted"], rows)
 
 
-def _quotas(details: Details | None) -> Iterator[str]:
-    rows: list[list[Cell]] = []
-    for tenant in details.tenants if details else ():
-        rates = rate_quotas_text(tenant.gb_per_s, tenant.in_flight, tenant.offload_cores)
-        sizes = tenant.stored_bytes, tenant.most_stored_bytes
-        stored = map(bytes_text, sizes) if tenant.most_stored_bytes else ("-", "none")
-        if tenant.most_stored_bytes or rates:
-            rows.append([Text(tenant.name), *stored, Text(rates or "none")])
-    if rows:
-        yield html.table(["tenant", "used", "quota", "quotas of traffic"], rows)
+def _tenants(details: Details | None) -> Iterator[str]:
+    if details is None or not details.stats.tenants:
+        return
+    rows: list[list[Cell]] = [
+        [
+            Text(each.name),
+            Text(settings_text(each.settings) if details.is_whole else "see kvlane status"),
+            bytes_text(each.stored_bytes) if each.most_stored_bytes and details.is_whole else "-",
+            bytes_text(each.traffic.retrieved_bytes),
+            bytes_text(each.traffic.stored_bytes),
+            f"{each.refused_commands:,}",
+        ]
+        for each in details.stats.tenants
+    ]
+    titles = ["tenant", "settings", "quota used", "retrieved", "stored", "refused commands"]
+    yield html.table(titles, rows)
 
 
 def _shares(scrape: _Scrape) -> Iterator[str]:
     rows: list[list[Cell]] = [
         [
-            Text(_name_in(labels, rest="all without a share")),
+            Text("(all without a share)" if labels["namespace"] == OTHER else labels["namespace"]),
             _TIER_NAMES.get(labels["tier"], labels["tier"]),
             bytes_text(scrape.total("tenant_used_bytes", **labels)),
             bytes_text(share_bytes),
@@ -228,37 +267,42 @@ def _shares(scrape: _Scrape) -> Iterator[str]:
         yield html.table(["tenant", "tier", "used", "share", "evicted"], rows)
 
 
-def _name_in(labels: Mapping[str, str], rest: str = "all further namespaces") -> str:
-    return f"({rest})" if labels["namespace"] == OTHER else labels["namespace"]
+def _name_of(namespace: str, details: Details | None) -> Text:
+    """Name a row of counters. That of ``OTHER`` may belong to a namespace of this name alone."""
+    known = details.stats.namespaces if details else ()
+    is_own = namespace != OTHER or any(e.traffic and e.namespace.name == OTHER for e in known)
+    return Text(namespace if is_own else "(all further namespaces)")
 
 
-def _namespaces(scrape: _Scrape) -> Iterator[str]:
-    rows: list[list[Cell]] = [
-        [
-            Text(_name_in(labels)),
-            scrape.hit_rate_text(**labels),
-            _tokens_text(scrape, **labels),
-            bytes_text(scrape.total("host_bytes_total", **labels, direction="retrieved")),
-            bytes_text(scrape.total("host_bytes_total", **labels, direction="stored")),
-        ]
-        for labels, _ in scrape.rows("retrieved_blocks_total")
-    ]
-    if rows:
-        yield html.table(["namespace", "hit rate", "tokens saved", "retrieved", "stored"], rows)
+def _namespaces(scrape: _Scrape, details: Details | None) -> Iterator[str]:
+    traffic = {n: _traffic(scrape, [n]) for n in scrape.by("retrieved_blocks_total", "namespace")}
+    if not traffic:
+        return
+    rows: list[list[Cell]] = [[_name_of(n, details), *own.values()] for n, own in traffic.items()]
+    yield html.table(["namespace", *_traffic(scrape, [])], rows)
+    if len(traffic) > MAX_TENANTS:
+        known = details.stats.namespaces if details and details.is_whole else ()
+        present = [e.namespace.name for e in known if e.sessions and not e.traffic]
+        yield html.note(
+            f"Until the agent restarts, only the first {MAX_TENANTS} namespaces have rows of their "
+            "own. The command kvlane status --all lists all."
+            + f" Connected now, without a row: {', '.join(present[:MAX_TENANTS])}."
+            * bool(present)
+        )
 
 
 def _hosts(scrape: _Scrape, details: Details | None) -> Iterator[str]:
     rows: list[list[Cell]] = [
-        [Text(_name_in(labels)), labels["transport"], f"{count:,.0f}"]
+        [_name_of(labels["namespace"], details), labels["transport"], f"{count:,.0f}"]
         for labels, count in scrape.rows("namespace_sessions")
     ]
     if not rows:
         yield html.paragraph("No host is connected.")
         return
-    if details is not None:
+    if details is not None and details.is_whole:
         hosts: list[list[Cell]] = [
             [Text(each.address or "(NVMe hosts)"), each.transport, f"{each.sessions:,}"]
-            for each in details.hosts
+            for each in details.stats.hosts
         ]
         yield html.table(["address", "transport", "sessions"], hosts)
     yield html.table(["namespace", "transport", "sessions"], rows)

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 
 from dpu_agent.base.counters import FigureGroup, Values
-from dpu_agent.base.interface import HostSessions, StoreStats, TenantStats
+from dpu_agent.base.interface import StoreStats
 from dpu_agent.cache.store import BlockStore, Guesses, ShareFigures
 from dpu_agent.data.counting import Words
 from dpu_agent.segments.requests import Usage
@@ -69,15 +69,6 @@ class NvmeFigures:
 
 
 @dataclass(frozen=True, slots=True)
-class Details:
-    """The parts of a status that the dashboard shows and the metrics lack."""
-
-    conditions: Mapping[str, str]
-    tenants: Sequence[TenantStats]
-    hosts: Sequence[HostSessions]
-
-
-@dataclass(frozen=True, slots=True)
 class AgentFigures:
     """A snapshot of the whole agent."""
 
@@ -104,6 +95,8 @@ class AgentFigures:
     """The number of sampled evictions and the sum of their ages in seconds, from the top tier."""
     saved_tokens: Mapping[str, int] = field(default_factory=dict)
     """By name, for those of ``tenants`` that know them."""
+    refused_commands: Mapping[str, int] = field(default_factory=dict)
+    """For each entry of the section ``tenants``."""
     step_calls: Mapping[tuple[str, str], int] = field(default_factory=dict)
     """By the custom step's name and the outcome."""
     step_ns: Mapping[str, int] = field(default_factory=dict)

@@ -31,7 +31,10 @@ class Window(NamedTuple):
 class History:
     """The agent's loop takes the readings, and any thread may ask for the windows."""
 
-    def __init__(self, traffic: Callable[[], NamespaceTraffic], now_s: Callable[[], float]) -> None:
+    def __init__(
+        self, traffic: Callable[[], tuple[NamespaceTraffic, bool]], now_s: Callable[[], float]
+    ) -> None:
+        """``traffic()`` also tells whether it is that of replays, which others displace."""
         self._traffic = traffic
         self._now_s = now_s
         self._readings = deque([(now_s(), traffic())], _READINGS)
@@ -54,7 +57,12 @@ class History:
         if len(readings) > 1 and now_s - readings[-1][0] < _READ_EVERY_S / 2:
             readings.pop()  # a short window has an erratic rate
         windows = []
-        for (begin_s, old), (end_s, new) in pairwise([*readings, (now_s, self._traffic())]):
+        last = self._traffic()
+        counts = [
+            (at_s, traffic if of_replays == last[1] else NamespaceTraffic())
+            for at_s, (traffic, of_replays) in (*readings, (now_s, last))
+        ]
+        for (begin_s, old), (end_s, new) in pairwise(counts):
             seconds = max(end_s - begin_s, 1e-3)
             keys = NamespaceTraffic(
                 *(a - b for a, b in zip(astuple(new), astuple(old), strict=True))

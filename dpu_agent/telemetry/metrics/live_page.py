@@ -96,6 +96,13 @@ _STYLE = """
   background: var(--fault); color: var(--ground); font-weight: 600; text-align: center;
 }
 #notice:not(:empty) ~ section { opacity: .45; }
+.fault strong::first-letter { text-transform: none; }
+figure > svg { overflow: visible; }
+@media (max-width: 30rem) {
+  figure > svg text { font-size: 18px; }
+  .facts dd { font-size: 1.1rem; }
+}
+.facts div:last-child dd { white-space: nowrap; }
 """
 HEAD = f"<style>{_STYLE}</style><script>{_SCRIPT}</script>"
 NOTICE = '<p id="notice" role="alert"></p>'

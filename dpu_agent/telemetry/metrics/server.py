@@ -17,8 +17,8 @@ from dpu_agent.control.listeners import WILDCARDS, open_listeners
 from dpu_agent.security.config import SecurityConfig
 from dpu_agent.security.trust import Trust
 from dpu_agent.telemetry.metrics.collector import AgentCollector
-from dpu_agent.telemetry.metrics.dashboard import dashboard
-from dpu_agent.telemetry.metrics.figures import AgentFigures, Details
+from dpu_agent.telemetry.metrics.dashboard import Details, dashboard
+from dpu_agent.telemetry.metrics.figures import AgentFigures
 from dpu_agent.telemetry.metrics.history import Window
 from dpu_agent.telemetry.metrics.live_page import CONTENT_POLICY
 from kvlane.base.settings.config import parse_endpoint

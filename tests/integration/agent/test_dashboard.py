@@ -133,7 +133,7 @@ def test_the_headline_counts_the_tokens_of_more_than_64_namespaces():
         assert status_of(agent)["traffic"]["keys_retrieved"] == len(sizes)
         text = text_of(agent)
     assert f"prefill tokens saved {sum(sizes):,} hit rate 100.0% retrieved 4.5 KiB" in text
-    assert f"(all further namespaces) 100.0% {sum(sizes[64:]):,} " in text
+    assert f"(all further namespaces) {sum(sizes[64:]):,} 100.0% " in text
 
 
 @pytest.mark.slow
@@ -206,15 +206,15 @@ def test_tenants_show_their_quotas_and_hosts_their_addresses():
         assert status_of(agent)["hosts"] == [listed]
         assert f"127.0.0.1 over {transport}" in kvlane("status", agent.control, "--all").output
         told = " ".join(kvlane("status", agent.control).output.split())
-    assert "team: 8.0 KiB of its quota of 1.0 MiB; at most 2.5 GB/s, 4 in flight" in told
-    assert "team 8.0 KiB 1.0 MiB 2.5 GB/s, 4 in flight" in text
+    assert "team: 8.0 KiB of its quota of 1.0 MiB; gb_per_s 2.5, in_flight 4" in told
+    assert "team gb_per_s 2.5, in_flight 4, stored_bytes 1.0 MiB 8.0 KiB" in text
     assert f"127.0.0.1 {transport} 9" in text
     assert "without a share" not in text
 
 
 @pytest.mark.slow
 def test_a_secured_agents_page_has_only_what_its_metrics_have(tmp_path):
-    quota = "--set=tenants.hidden={stored_bytes: 1MiB}"
+    quota = "--set=tenants.idle={stored_bytes: 7MiB}"
     with SecuredAgent(tmp_path, METRICS, quota) as agent, agent.connect("ann", "annex") as ann:
         wait_until(lambda: ann.stats().conditions)
         text = text_of(agent).replace(agent.metrics, "")
@@ -224,7 +224,7 @@ def test_a_secured_agents_page_has_only_what_its_metrics_have(tmp_path):
     assert "annex" in text
     assert "only kvlane status shows quotas" in text
     assert REMEDIES["tenant_unmatched"].replace("`", "") in text
-    assert not any(each in text for each in ("spiffe", str(tmp_path), "127.0.0.1", "hidden"))
+    assert not any(each in text for each in ("spiffe", str(tmp_path), "127.0.0.1", "7.0 MiB"))
 
 
 @pytest.mark.slow

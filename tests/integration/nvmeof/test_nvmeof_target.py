@@ -455,6 +455,7 @@ def test_namespaces_are_apart_and_only_for_their_hosts():
     with target(f"--set=nvmeof.namespaces={json.dumps(namespaces)}") as agent:
         [address] = agent.nvmeof
         assert status_of(NvmeHost, address, host_nqn="nqn.third") == Status.INVALID_HOST
+        wait_until(lambda: "'nqn.third'" in stats(agent).conditions.get("sessions_refused", ""))
         with (
             NvmeHost(address) as first,
             NvmeHost(address, host_nqn=OTHER) as other,

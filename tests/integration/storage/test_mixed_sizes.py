@@ -44,8 +44,9 @@ def test_a_longer_block_is_refused_with_its_size_and_the_limit():
             result = dpu.store(keys_of(id(memory), 2), [memory[: 2 * MIB], memory[: 2 * MIB + 1]])
             assert result.statuses.tolist() == [KeyStatus.OK, KeyStatus.BAD_LENGTH]
             assert "a block has 2097153 bytes, the limit is 2097152" in str(result)
-        room = dict(overview(fetch_report(agent.control, "")))["room"]
-        assert room == "4.0 MiB of 16.0 MiB used (25%); 2 blocks up to 2.0 MiB; 0 evicted"
+        told = dict(overview(fetch_report(agent.control, "")))
+        assert told["room"] == "4.0 MiB of 16.0 MiB used (25%) by 2 blocks; 0 evicted"
+        assert told["agent"].endswith("block size limit 2.0 MiB")
 
 
 @pytest.mark.slow

@@ -94,6 +94,7 @@ def test_a_run_has_all_rows_and_leaves_blocks_and_figures_alone(tmp_path, transp
         assert (after.store.blocks, after.store.bytes) == (before.store.blocks, before.store.bytes)
         assert after.device_counters["nvme_blocks"] <= 256  # an idle SSD takes copies
         assert not after.conditions
+        assert after.namespaces == before.namespaces
         assert not after.store.evicted
         assert found(agent, 256).all()
     rows = [(row["block_bytes"] >> 10, row["work"]) for row in report["rows"]]

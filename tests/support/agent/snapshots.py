@@ -46,6 +46,8 @@ BELOW = TierBelowFigures(StoreFigures(StoreStats(), 0, 0), TierFigures(), Guesse
 BUSY = replace(
     IDLE,
     tenants={0: "a tenant"},
+    conditions=("quota_reached",),
+    refused_commands={"a tenant": 1},
     data=replace(IDLE.data, nic_counters={"rx_frames": 7}),
     reached=StoreFigures(StoreStats(), 0, 0, [ShareFigures("a tenant", 8, 4, 1, 8000, 4000)]),
     nvme=NvmeFigures(

@@ -554,7 +554,14 @@ class TransportUse(_message.Message):
     def __init__(self, name: _Optional[str] = ..., reason: _Optional[str] = ..., sessions: _Optional[int] = ...) -> None: ...
 
 class TenantStats(_message.Message):
-    __slots__ = ("name", "blocks", "share_blocks", "stored_bytes", "most_stored_bytes", "pipeline", "used_bytes", "share_bytes", "gb_per_s", "in_flight", "offload_cores")
+    __slots__ = ("name", "blocks", "share_blocks", "stored_bytes", "most_stored_bytes", "pipeline", "used_bytes", "share_bytes", "gb_per_s", "in_flight", "offload_cores", "settings", "traffic", "refused_commands")
+    class SettingsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     NAME_FIELD_NUMBER: _ClassVar[int]
     BLOCKS_FIELD_NUMBER: _ClassVar[int]
     SHARE_BLOCKS_FIELD_NUMBER: _ClassVar[int]
@@ -566,6 +573,9 @@ class TenantStats(_message.Message):
     GB_PER_S_FIELD_NUMBER: _ClassVar[int]
     IN_FLIGHT_FIELD_NUMBER: _ClassVar[int]
     OFFLOAD_CORES_FIELD_NUMBER: _ClassVar[int]
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    TRAFFIC_FIELD_NUMBER: _ClassVar[int]
+    REFUSED_COMMANDS_FIELD_NUMBER: _ClassVar[int]
     name: str
     blocks: _containers.RepeatedScalarFieldContainer[int]
     share_blocks: _containers.RepeatedScalarFieldContainer[int]
@@ -577,7 +587,10 @@ class TenantStats(_message.Message):
     gb_per_s: float
     in_flight: int
     offload_cores: float
-    def __init__(self, name: _Optional[str] = ..., blocks: _Optional[_Iterable[int]] = ..., share_blocks: _Optional[_Iterable[int]] = ..., stored_bytes: _Optional[int] = ..., most_stored_bytes: _Optional[int] = ..., pipeline: _Optional[str] = ..., used_bytes: _Optional[_Iterable[int]] = ..., share_bytes: _Optional[_Iterable[int]] = ..., gb_per_s: _Optional[float] = ..., in_flight: _Optional[int] = ..., offload_cores: _Optional[float] = ...) -> None: ...
+    settings: _containers.ScalarMap[str, str]
+    traffic: NamespaceTraffic
+    refused_commands: int
+    def __init__(self, name: _Optional[str] = ..., blocks: _Optional[_Iterable[int]] = ..., share_blocks: _Optional[_Iterable[int]] = ..., stored_bytes: _Optional[int] = ..., most_stored_bytes: _Optional[int] = ..., pipeline: _Optional[str] = ..., used_bytes: _Optional[_Iterable[int]] = ..., share_bytes: _Optional[_Iterable[int]] = ..., gb_per_s: _Optional[float] = ..., in_flight: _Optional[int] = ..., offload_cores: _Optional[float] = ..., settings: _Optional[_Mapping[str, str]] = ..., traffic: _Optional[_Union[NamespaceTraffic, _Mapping]] = ..., refused_commands: _Optional[int] = ...) -> None: ...
 
 class DrainRequest(_message.Message):
     __slots__ = ()

@@ -7,7 +7,7 @@ import pytest
 
 from dpu_agent.data.fairness._isolation_kernels import isolate
 from dpu_agent.data.fairness.terms import SessionTerms, tenant_digest
-from kvlane.capsule import CommandStatus, KeyArray, Opcode
+from kvlane.capsule import CommandFlags, CommandStatus, KeyArray, Opcode
 from tests.support.agent.capsule_host import key_array
 from tests.support.agent.shared_lane import SharedLane
 
@@ -55,6 +55,17 @@ def test_samples_bad_regions_and_malformed_capsules_are_reported() -> None:
     rig.run()
     refusals = [("STORE", 2, "bad_region"), ("UNKNOWN", 0, "bad_length")]
     assert [each[1:] for each in rig.reports] == [("EXIST", 2, "ok")] * 2 + refusals
+
+
+def test_a_store_with_a_refused_block_is_reported_but_not_an_empty_one() -> None:
+    rig = SharedLane()
+    host = rig.host("a")
+    descriptors = host.descriptors(0)
+    rig.ask(host, Opcode.STORE, key_array(1), descriptors, CommandFlags.CHECKSUM)
+    for length in (0, rig.store.block_bytes + 1):
+        descriptors["length"] = length
+        rig.ask(host, Opcode.STORE, key_array(1), descriptors)
+    assert [each[-1] for each in rig.reports] == ["checksum_mismatch", "too_long"]
 
 
 def test_no_key_names_the_block_of_another_tenant() -> None:

@@ -180,8 +180,9 @@ def test_names_without_end_share_a_row() -> None:
     assert len(rows.names()) == MAX_TENANTS + 1
     assert rows.names()[OTHER_TENANTS] == OTHER
     assert rows.row_of("tenant 3") == 3
-    assert rows.own_row_of("tenant 3") == 3
-    assert [rows.own_row_of(name) for name in ("late 3", OTHER, "nobody")] == [None] * 3
+    counted = rows.traffic(np.zeros((TENANT_ROWS, TENANT_WORDS), np.int64))
+    assert list(counted) == [f"tenant {number}" for number in own]
+    assert [rows.label_of(name) for name in ("late 3", OTHER, "nobody")] == [OTHER] * 3
 
 
 def test_the_tokens_of_hundreds_of_namespaces_are_counted() -> None:

@@ -82,12 +82,12 @@ def row(text: str, label: str) -> str:
 def test_the_screen_tells_state_hit_rate_room_and_trouble() -> None:
     text = shown(report())
     assert row(text, "state") == "serving; 2 sessions; up 1 d 1 h"
-    assert row(text, "hit rate") == "11.3%, 152 retrieved of 1,346 blocks that hosts lacked"
-    assert row(text, "room") == "1.0 MiB of 2.0 MiB used (50%); 512 blocks up to 1.0 MiB; 7 evicted"
+    assert row(text, "hit rate") == "11.3%; hosts needed 1,346 blocks and loaded 152"
+    assert row(text, "room") == "1.0 MiB of 2.0 MiB used (50%) by 512 blocks; 7 evicted"
     assert row(text, "moved") == "0 B stored, 3.0 GiB retrieved"
     assert row(text, "trouble") == "cq_overflow 1"
     assert row(text, "sent again") == "retransmitted_packets 3"
-    assert row(text, "agent") == "kvlane 7.8.9, control API 1.2.3"
+    assert row(text, "agent") == "kvlane 7.8.9, control API 1.2.3; block size limit 1.0 MiB"
     assert row(text, "llama").split() == ["2", "11.3%", "0", "B", "3.0", "GiB"]
     assert row(text, "late").split() == ["0"], "counted together with that of others"
     assert "runt" not in text, "a zero hides what matters"
@@ -98,13 +98,15 @@ def test_a_new_agent_has_no_hit_rate_and_no_trouble() -> None:
     assert row(text, "state") == "serving; 0 sessions; up 0 s"
     assert row(text, "hit rate") == "no lookups yet"
     assert row(text, "trouble") == "none"
-    assert row(text, "agent") == "control API 1.2.3", "an earlier release does not tell its own"
+    assert row(text, "agent") == "control API 1.2.3; block size limit 1.0 MiB", (
+        "an earlier release does not tell its own"
+    )
 
 
 def test_the_hit_rate_is_of_all_namespaces_where_the_agent_tells_it() -> None:
     traffic = control_pb2.NamespaceTraffic(keys_lacked=200, keys_retrieved=50, stored_bytes=1024)
     text = shown(report(traffic=traffic))
-    assert row(text, "hit rate") == "25.0%, 50 retrieved of 200 blocks that hosts lacked"
+    assert row(text, "hit rate") == "25.0%; hosts needed 200 blocks and loaded 50"
     assert row(text, "moved") == "1.0 KiB stored, 0 B retrieved"
 
 
@@ -122,6 +124,12 @@ def test_an_agent_of_release_0_3_has_the_rate_of_its_retrieved_blocks(counts, ra
     names = "keys_looked_up", "keys_found", "keys_requested", "keys_retrieved"
     traffic = control_pb2.NamespaceTraffic(**dict(zip(names, counts, strict=True)))
     assert report(traffic=traffic).lookups.hit_rate == rate
+
+
+def test_a_tenant_of_an_earlier_release_shows_its_quotas() -> None:
+    tenant = control_pb2.TenantStats(name="a", gb_per_s=2.5, in_flight=4, pipeline="zstd")
+    told = row(shown(report(tenants=[tenant])), "tenant")
+    assert told == "a: gb_per_s 2.5, in_flight 4, pipeline zstd"
 
 
 def test_draining_is_a_state() -> None:
