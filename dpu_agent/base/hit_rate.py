@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+NAMESPACE_ROWS = 64
+"""The namespaces that have counters of their own."""
 REPLAY = "kvlane-replay-"
 """Begins the name of a replay's namespace."""
 

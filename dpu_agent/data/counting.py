@@ -10,6 +10,7 @@ from enum import IntEnum
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.base.hit_rate import NAMESPACE_ROWS
 from kvlane.capsule import Opcode
 
 OPERATIONS = tuple(Opcode)
@@ -47,7 +48,7 @@ LATENCY_ROWS = len(OPERATIONS) * len(Depth)
 NEVER = -1
 """The previous latency of a session that has had no command yet."""
 
-MAX_TENANTS = 64
+MAX_TENANTS = NAMESPACE_ROWS
 OTHER_TENANTS = MAX_TENANTS
 """The first of the rows that all tenants after the first ``MAX_TENANTS`` share."""
 TENANT_ROWS = 2 * MAX_TENANTS

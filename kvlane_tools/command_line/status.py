@@ -11,13 +11,13 @@ from rich import box
 from rich.table import Table
 from rich.text import Text
 
+from dpu_agent.base.hit_rate import NAMESPACE_ROWS
 from dpu_agent.base.report.hit_curve import MISS_CAUSES, capacity_text
 from dpu_agent.base.report.units import (
     bytes_text,
     drive_writes_text,
     duration_text,
 )
-from dpu_agent.data.counting import MAX_TENANTS
 from host_driver.control import ControlClient
 from kvlane.control.choices import EXPOSED, POLICY, PSP, TLS
 from kvlane.errors import AgentUnreachableError, DeadlineError
@@ -110,8 +110,8 @@ def screen(report: AgentReport, lines: int) -> list[Table | Text]:
     most = max(3, (lines - _LINES_BESIDE_NAMESPACES) // _LINES_OF_A_NAMESPACE)
     ordered = sorted(report.namespaces, key=_interest, reverse=True)
     parts: list[Table | Text] = [head, Text(), _namespaces(ordered[:most])]
-    if len(ordered) > MAX_TENANTS and not all("keys_looked_up" in e for e in ordered[:most]):
-        told = f"Until the agent restarts, only its first {MAX_TENANTS} namespaces have figures."
+    if len(ordered) > NAMESPACE_ROWS and not all("keys_looked_up" in e for e in ordered[:most]):
+        told = f"Until the agent restarts, only its first {NAMESPACE_ROWS} namespaces have figures."
         parts.append(Text(told))
     hidden = len(ordered) - most
     if hidden > 0:

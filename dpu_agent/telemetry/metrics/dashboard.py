@@ -15,7 +15,7 @@ from typing import NamedTuple
 from prometheus_client.core import Metric
 
 from dpu_agent.base.environment import THIS_MACHINE
-from dpu_agent.base.hit_rate import REPLAY, are_replays, hit_rate_of
+from dpu_agent.base.hit_rate import NAMESPACE_ROWS, REPLAY, are_replays, hit_rate_of
 from dpu_agent.base.interface import AgentStats
 from dpu_agent.base.report import page as html
 from dpu_agent.base.report.hit_curve import MISS_CAUSES, UNBOUNDED, capacity_text
@@ -26,7 +26,6 @@ from dpu_agent.base.report.tenants import settings_text
 from dpu_agent.base.report.trouble import trouble_among
 from dpu_agent.base.report.units import bytes_text, duration_text
 from dpu_agent.base.tier_sizes import REMOTE
-from dpu_agent.data.counting import MAX_TENANTS
 from dpu_agent.telemetry.metrics.collector import NVME
 from dpu_agent.telemetry.metrics.history import Window
 from dpu_agent.telemetry.metrics.live_page import HEAD, NOTICE
@@ -280,14 +279,15 @@ def _namespaces(scrape: _Scrape, details: Details | None) -> Iterator[str]:
         return
     rows: list[list[Cell]] = [[_name_of(n, details), *own.values()] for n, own in traffic.items()]
     yield html.table(["namespace", *_traffic(scrape, [])], rows)
-    if len(traffic) > MAX_TENANTS:
+    if len(traffic) > NAMESPACE_ROWS:
         known = details.stats.namespaces if details and details.is_whole else ()
         present = [e.namespace.name for e in known if e.sessions and not e.traffic]
+        named = ", ".join(present[:NAMESPACE_ROWS])
         yield html.note(
-            f"Until the agent restarts, only the first {MAX_TENANTS} namespaces have rows of their "
-            "own. The command kvlane status --all lists all."
-            + f" Connected now, without a row: {', '.join(present[:MAX_TENANTS])}."
-            * bool(present)
+            f"Until the agent restarts, only the first {NAMESPACE_ROWS} namespaces have rows of "
+            "their own. The command kvlane status --all lists all."
+            + f" Connected now, without a row: {named}."
+            * bool(named)
         )
 
 

@@ -168,7 +168,7 @@ def test_a_drained_agent_is_alive_but_not_ready(agent: FileAgent) -> None:
 @pytest.mark.slow
 def test_top_and_a_bundle_show_the_agent(agent: FileAgent, tmp_path: Path) -> None:
     store(agent.dpu, keys_of(1, 3))
-    assert agent.run("top", agent.control, "--interval=0.1", "--count=2").count("3 blocks,") == 2
+    assert agent.run("top", agent.control, "--interval=0.1", "--count=2").count("by 3 blocks;") == 2
     agent.write(store={}, tracing={"endpoint": "https://me:hunter2@collector.example"})
     (log := tmp_path / "log").write_bytes(b"started \xff\npassword: hunter2\n")
     agent.run("support-bundle", f"--config={agent.path}", f"--log={log}", f"--output={log}.zip")

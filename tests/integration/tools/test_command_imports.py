@@ -70,6 +70,8 @@ def test_the_status_imports_no_numpy_no_emulator_and_only_listed_modules_of_the_
         "dpu_agent.base.hit_rate",
         "dpu_agent.base.report",
         "dpu_agent.base.report.hit_curve",
+        "dpu_agent.base.report.tenants",
+        "dpu_agent.base.report.trouble",
         "dpu_agent.base.report.units",
         "dpu_agent.base.tier_sizes",
         "dpu_agent.cluster",
