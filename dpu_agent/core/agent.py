@@ -240,8 +240,8 @@ class Agent:
             lanes = self._session_lanes.candidates(applicant, endpoint)
             session_id = self._table.attach(client_name, namespace).session_id
         self.guard.sessions[session_id] = applicant
-        tenant = self._tenants.row_for(namespace)
-        facts = SessionFacts(applicant, steps, depth, tenant, self._owner_of(namespace))
+        tenant, is_sampled = self._tenants.row_for(namespace), self.reports.includes(namespace.name)
+        facts = SessionFacts(applicant, steps, depth, tenant, self._owner_of(namespace), is_sampled)
         self._flows.begin(session_id, facts)
 
         def adopt(lane: Lane, queues: SessionQueues | None = None) -> QpEndpoint:

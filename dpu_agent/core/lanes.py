@@ -15,7 +15,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.base.interface import NamespaceTraffic
 from dpu_agent.config import SessionsConfig
 from dpu_agent.core.lane import Lane, read_counters
 from dpu_agent.data.blocks import Blocks
@@ -27,7 +26,6 @@ from dpu_agent.data.server import queue_entries
 from dpu_agent.data.worker import WorkerDeadError
 from dpu_agent.offload.opening import Offload
 from dpu_agent.telemetry.metrics.figures import DataFigures
-from dpu_agent.tenants.traffic import traffic_of
 from dpu_agent.tiers.lower_tiers import LowerTiers
 from kvlane.transport.verbs.backends import transport_of_device
 from kvlane.transport.verbs.health import WatchedDevice
@@ -150,10 +148,6 @@ class Lanes:
         """Return the sums of the lanes' counters, a row for each tenant. Any thread may call."""
         sums: NDArray[np.int64] = np.sum([lane.server.counts.tenants for lane in self.each], axis=0)
         return sums
-
-    def traffic(self) -> NamespaceTraffic:
-        """Return the traffic of all namespaces. Any thread may call."""
-        return traffic_of(self.tenant_counts())
 
     async def executed(self) -> Counter[str]:
         """Return the number of commands by opcode."""

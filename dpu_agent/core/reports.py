@@ -150,6 +150,13 @@ class Reports:
         rows = [row for row, name in names.items() if name.startswith(REPLAY) == of_replays]
         return traffic_of(words[rows]), of_replays
 
+    def includes(self, namespace: str) -> bool:
+        """Whether totals and predictions include a namespace: a replay only until others come."""
+        if not namespace.startswith(REPLAY):
+            return True
+        traffic, of_replays = self.headline()
+        return of_replays or traffic == NamespaceTraffic()
+
 
 def _figures_of_lower(tier: MemoryBelow | NvmeTier) -> TierBelowFigures:
     return TierBelowFigures(StoreFigures.of(tier.store), tier.moves, tier.guesses)

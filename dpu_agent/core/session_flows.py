@@ -9,7 +9,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import NamedTuple
 
@@ -36,6 +36,7 @@ class SessionFacts(NamedTuple):
     queue_depth: int
     tenant: int
     owner: int
+    is_sampled: bool = True
 
     def serve(
         self,
@@ -49,6 +50,7 @@ class SessionFacts(NamedTuple):
         """Open a flow in the lane's thread, and return the agent's endpoint."""
         assert lane.offload is not None
         lane.offload.pipelines[flow_id] = steps = self.pipeline
+        terms = replace(terms, is_sampled=self.is_sampled)
         facts = self.tenant, self.owner, steps.frame_bound if steps.text else None, terms
         return lane.server.open(flow_id, host, regions, self.queue_depth, *facts, queues=queues)
 

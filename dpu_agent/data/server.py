@@ -251,7 +251,8 @@ class CapsuleServer:
         record = self._connections[index]
         record.index, record.owner, record.has_pipeline = index, owner, bool(frame_bound)
         record.frame_bytes, record.frame_bytes_per_mib = frame_bound or (0, 0)
-        record.tenant, record.is_counted = self.counts.rows[tenant].ctypes.data, tenant != UNCOUNTED
+        record.tenant = self.counts.rows[tenant].ctypes.data
+        record.is_counted = terms.is_sampled and tenant != UNCOUNTED
         self.counts.begin_session(index)
         queues = queues or self.connect(remote, queue_depth, protects=terms.protects)
         connection = Connection(queues, record, session_id, queue_depth)

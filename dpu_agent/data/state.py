@@ -210,7 +210,7 @@ class Connection:
     failed_slot: int
     touched: int  # 1 = there may be something to post
     tenant: Address[int]  # TENANT_WORDS words, which sessions of one tenant share
-    is_counted: int  # 0 = a benchmark, whose latencies and keys are not noted
+    is_counted: int  # 0 = its latencies and keys are not noted, as for a benchmark
     owner: int  # owner of the blocks that the session stores; 0 for tenants without a share
     customers: Address[Table]  # or NULL
     has_customers: int  # 1 = the session's namespace is by salt

@@ -175,18 +175,17 @@ def _hits(report: AgentReport) -> Iterator[tuple[str, str]]:
     if curve and not curve["hit_rates"]:
         yield "would hit", "too little traffic to predict other capacities"
     elif curve:
-        whose = " (with replays)" if any(report.replays.values()) and not report.is_replay else ""
         others = (
             f"{rate:.0%} {capacity_text(factor, curve['capacity_bytes'], before='with ')}"
             for factor, rate in curve["hit_rates"].items()
             if factor != "1"
         )
-        yield "would hit", ", ".join(others) + whose
+        yield "would hit", ", ".join(others)
         misses = curve["misses"]
         causes = (
             f"{misses[cause]:.1%} {text}" for cause, text in MISS_CAUSES.items() if cause in misses
         )
-        yield "misses", ", ".join(causes) + whose
+        yield "misses", ", ".join(causes)
 
 
 def _transports(report: AgentReport) -> Iterator[tuple[str, str]]:

@@ -41,6 +41,8 @@ class SessionTerms:
     service_class: str = "batch"
     audit_every: int = 0
     """One of this many commands is reported although it was not refused; 0 reports none."""
+    is_sampled: bool = True
+    """Whether its keys and latencies are noted, as for the hit curve and recordings."""
     protects: bool = False
     """Whether the queue pair encrypts its packets."""
 

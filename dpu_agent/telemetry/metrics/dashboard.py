@@ -34,9 +34,9 @@ from dpu_agent.tenants.traffic import OTHER
 _TIER_NAMES = {NVME: "SSD"}
 _MEMBER_STATES = ("alive", "suspect", "dead", "left")
 _REMEDIES_OF_MISSES = {
-    "never_seen": "The agent does not remember the block. No capacity helps a new prompt.",
+    "never_seen": "The block is new, very old, or from before the agent's start. No capacity helps.",
     "evicted": "The block was stored before. More capacity or another policy helps.",
-    "deleted": "A host or a clear has removed the block. No capacity helps.",
+    "deleted": "A host, a clear or the maximum age has removed the block. No capacity helps.",
     "not_admitted": "A quota, the policy, the SSD write budget or a lack of room has refused it.",
     "not_loaded": "Computing was faster, an earlier block was missing, or a quota refused it.",
 }
@@ -84,7 +84,7 @@ def dashboard(
     counted = [name for name in used if name.startswith(REPLAY) == of_replays]
     since = [_headline(scrape, counted), *_capacity(scrape)]
     if counted != used:
-        since.insert(1, html.note("These totals leave replays out. The predictions include them."))
+        since.insert(1, html.note("These totals leave replays out."))
     whose = " (replay)" * of_replays
     sections = [
         Section("Conditions", _conditions(scrape, details)),

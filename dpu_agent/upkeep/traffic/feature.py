@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Mapping
+from functools import partial
 
 import numpy as np
 
@@ -26,6 +27,7 @@ _BUSY_S, _IDLE_S = 0.02, 0.1
 _BUSY_FILL, _CROWDED_FILL = 0.25, 0.5
 _BUSY_THRESHOLD = RANKS // 128
 """A small, quiet agent follows all its keys. A busy one thins them out, down to this part."""
+_KINDS = "looked_up", "requested"
 _MOST_BATCHES = 4096
 
 
@@ -56,7 +58,9 @@ class Traffic(Feature):
         self._lowest = parts.blocks.stores[-1]
         ages_s = parts.config().max_ages_s()
         limits = AgeLimits(parts.sources, ages_s).of_owners if ages_s else None
-        self._curve = HitCurve(self._lowest.shape, limits)
+        self._new_curve = partial(HitCurve, self._lowest.shape, limits)
+        self._curve, self._is_of_replays = self._new_curve(), False
+        self._replayed_keys = Counter[str]()
         self._capacity_bytes = self._measure_capacity()
         self._noted: deque[Words] = deque(maxlen=_MOST_BATCHES)
         self._service = TrafficService(parts)
@@ -98,12 +102,27 @@ class Traffic(Feature):
         while True:
             fill = max(ring.fill for ring in self.parts.agent.lanes.samples)
             if fill or self._noted:
+                self._forget_replays()
                 self._take_samples()
             if fill > _CROWDED_FILL and self._curve.threshold > _BUSY_THRESHOLD:
                 self._curve.thin_out(self._curve.threshold // 2)
             for ring in self.parts.agent.lanes.samples if fill else ():
                 ring.sample_below(self._curve.threshold)
             await asyncio.sleep(_BUSY_S if fill > _BUSY_FILL else _IDLE_S)
+
+    def _forget_replays(self) -> None:
+        """Begin the curve again when other hosts follow replays."""
+        _, is_of_replays = self.parts.agent.reports.headline()
+        if is_of_replays:
+            self._replayed_keys = self._offered_keys()
+        elif self._is_of_replays:
+            self._curve = self._new_curve()
+        self._is_of_replays = is_of_replays
+
+    def _offered_keys(self) -> Counter[str]:
+        """Count the keys from which the rings have drawn their samples, by the kind of command."""
+        rings = self.parts.agent.lanes.samples
+        return Counter({kind: sum(ring.count(kind) for ring in rings) for kind in _KINDS})
 
     def _take_samples(self) -> None:
         batches = [ring.take().reshape(-1, EVENT_WORDS) for ring in self.parts.agent.lanes.samples]
@@ -131,15 +150,14 @@ class Traffic(Feature):
 
     def _predict(self) -> Prediction:
         """The sample is that of the lookups, or of RETRIEVE if hosts use none."""
-        agent = self.parts.agent
-        traffic = agent.lanes.traffic()
+        traffic, is_of_replays = self.parts.agent.reports.headline()
         lacked = max(traffic.keys_lacked, 1)
         missed = traffic.keys_looked_up - traffic.keys_found
         hit_rate = traffic.keys_retrieved / lacked
         not_loaded = (traffic.keys_lacked - missed - traffic.keys_requested) / lacked
         of_retrieves = not traffic.keys_looked_up
-        counter = "requested" if of_retrieves else "looked_up"
-        covered_keys = sum(ring.count(counter) for ring in agent.lanes.samples)
+        kind = _KINDS[of_retrieves]
+        covered_keys = self._offered_keys()[kind] - self._replayed_keys[kind] * (not is_of_replays)
         found = self._curve.predict(hit_rate + not_loaded, covered_keys, of_retrieves=of_retrieves)
         return found.of_loads(hit_rate, not_loaded)
 

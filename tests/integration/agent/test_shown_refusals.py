@@ -216,6 +216,23 @@ def test_a_replay_is_labelled_until_an_engine_comes_and_then_left_out(tab):
 
 
 @slow
+def test_the_hit_curve_forgets_an_earlier_replay_and_ignores_a_later_one():
+    def misses():
+        return status_of(agent)["hit_curve"]["misses"]
+
+    small = "--capacity=8MiB", "--block-bytes=256KiB"
+    with AgentProcess(*small) as agent, connect(agent, "engine") as dpu:
+        replay(agent, "--requests=400")
+        wait_until(lambda: misses().get("evicted"))
+        for seed in range(1, 3):
+            for part in range(20):
+                assert not dpu.exist(random_keys(100, seed=100 * seed + part)).any()
+            wait_until(lambda: misses().get("never_seen") == 1)
+            replay(agent, "--requests=400")
+        assert misses()["never_seen"] == 1
+
+
+@slow
 def test_a_phone_has_legible_charts_and_an_empty_one_reaches_100_percent(tab):
     labels = "[...document.querySelectorAll('figure > svg text')]"
     size = "parseFloat(getComputedStyle(e).fontSize) * e.getScreenCTM().a"
