@@ -34,7 +34,7 @@ from dpu_agent.tenants.traffic import OTHER
 _TIER_NAMES = {NVME: "SSD"}
 _MEMBER_STATES = ("alive", "suspect", "dead", "left")
 _REMEDIES_OF_MISSES = {
-    "never_seen": "The block is new, very old, or from before the agent's start. No capacity helps.",
+    "never_seen": "The block is new, very old, or from before a restart. No capacity helps.",
     "evicted": "The block was stored before. More capacity or another policy helps.",
     "deleted": "A host, a clear or the maximum age has removed the block. No capacity helps.",
     "not_admitted": "A quota, the policy, the SSD write budget or a lack of room has refused it.",
