@@ -125,7 +125,7 @@ class SavedClears:
     def learn(self, backup: Backup, backup_ms: int) -> str:
         """Add a backup's clears to the record, and return any damage. This blocks."""
         config, generations = self._parts.config().backup, self._parts.agent.generations
-        log_id, damage = backup.summary.log_id, ""
+        log, damage = _log_of(backup), ""
         try:
             verify_clears(self._repository(config.restore_from).target, backup, _AFTER_DAMAGE)
         except StorageFormatError as error:
@@ -134,7 +134,7 @@ class SavedClears:
             target = self._repository(url).target
             for name, nbytes in target.list(CLEARS).items():
                 found = _NAME.fullmatch(name)
-                if not found or found["log"] != log_id.hex():
+                if not found or found["log"] != log:
                     continue
                 if backup_ms <= int(found["until_ms"] or backup_ms):
                     try:
@@ -144,9 +144,13 @@ class SavedClears:
         return damage
 
 
+def _log_of(backup: Backup) -> str:
+    return bytes(backup.summary.log_id).hex()
+
+
 def verify_clears(target: BackupTarget, backup: Backup, remedy: str) -> None:
     """Raise ``StorageFormatError`` if the record of a backup's own log is lost or damaged."""
-    name, sizes = backup.summary.log_id.hex(), target.list(CLEARS)
+    name, sizes = _log_of(backup), target.list(CLEARS)
     if backup.has_saved_clears or name in sizes:
         _read(target, name, sizes.get(name, 0), remedy)
 
