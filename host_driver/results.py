@@ -23,7 +23,7 @@ _STORED = {
     KeyStatus.ABORTED: "unknown whether they are stored; store again, after an error on a new "
     "connection",
     KeyStatus.BAD_DATA: "an odd length, which cannot be quantised; pass whole 16-bit elements",
-    KeyStatus.NOT_PERSISTENT: "stored, and lost if the agent crashes",
+    KeyStatus.NOT_PERSISTENT: "stored, but lost if the agent crashes; see `kvlane status`",
     KeyStatus.STEP_FAILED: _STEP_FAILED,
 }
 _RETRIEVED = {

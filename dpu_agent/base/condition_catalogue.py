@@ -179,17 +179,19 @@ CONDITIONS: Mapping[str, Condition] = {
     "draining": Condition(
         begins="a drain or a stop begins",
         meanwhile="open sessions go on, and new hosts take another node or get an error",
-        remedy="unless it is to stop, run `kvlane cluster drain --cancel`",
+        remedy="stop the agent, or run `kvlane cluster drain --cancel` with its address",
     ),
     "quota_reached": Condition(
         begins="a quota refuses a command or a hold; it ends 5 minutes later",
         meanwhile="that tenant's blocks are not stored or not loaded",
-        remedy="raise that quota and reload, or make room with `kvlane clear --tenant NAME`",
+        remedy="raise that quota in the agent's file and send SIGHUP; at stored_bytes, "
+        "`kvlane clear --tenant NAME` makes room too",
     ),
     "blocks_too_long": Condition(
         begins="a host stores a block that is too long; it ends 5 minutes later",
         meanwhile="such blocks are never cached",
-        remedy="raise store.block_bytes (`--block-bytes`) and restart, or use shorter blocks",
+        remedy="use shorter blocks, or restart with a larger store.block_bytes (`--block-bytes`); "
+        "an SSD tier may have to be emptied for that",
     ),
     "commands_refused": Condition(
         begins="a command is forbidden, malformed or beyond another limit; it ends 5 minutes later",

@@ -25,6 +25,7 @@ from dpu_agent.cache._note_kernels import new_notes
 from dpu_agent.cache._presence_kernels import read_published
 from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache._slot_kernels import (
+    _SPARED,
     END_OF_LIST,
     RING_SLOTS,
     are_spared,
@@ -509,6 +510,14 @@ class BlockStore:
     def spare(self, keys: KeyArray) -> None:
         """Keep the write budget from skipping these blocks, also those that are being written."""
         spare_blocks(self.arrays, key_words(keys))
+
+    def unspare(self, keys: KeyArray) -> None:
+        """Undo ``spare``, or a persistent STORE's mark, for blocks that stay cache after all."""
+        slots = self.hold(keys)
+        slots = slots[slots >= 0]
+        with self.quiet():
+            self.table["hold"][slots] &= ~np.uint32(_SPARED)
+        unpin_held(self.arrays, slots, self.generations(slots).astype(np.int64), False)
 
     def are_spared(self, keys: KeyArray) -> NDArray[np.bool_]:
         """Return which blocks ``spare`` or a persistent STORE has marked."""

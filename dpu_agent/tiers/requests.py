@@ -86,7 +86,16 @@ class Persist(Request[None]):
 
     def begin(self, tiers: TierStack, answer: Answer[None], _now: int) -> None:
         """Answer with the copies pinned, so that the caller can check which exist."""
-        tiers.mover.keep(self.keys, lambda: answer(None, tiers.mover.hold_copies(self.keys).end))
+
+        def end() -> None:
+            copies = tiers.mover.hold_copies(self.keys)
+            files = tiers.files
+            if files and len(refused := self.keys[files.store.exist(self.keys) != KeyStatus.OK]):
+                for store in tiers.memories:  # or a clear would wait for their persistence for ever
+                    store.unspare(refused)
+            answer(None, copies.end)
+
+        tiers.mover.keep(self.keys, end)
 
 
 class CopyDown(Request[Mask]):

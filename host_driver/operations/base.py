@@ -37,7 +37,7 @@ _REFUSALS: dict[CommandStatus, type[KvlaneError]] = {
 }
 _REMEDIES = {
     CommandStatus.DENIED: "; grant this identity the operation in the agent's policy file",
-    CommandStatus.OVER_QUOTA: "; try again later, or raise the tenant's quota in the agent",
+    CommandStatus.OVER_QUOTA: "; `kvlane status` names the tenant's quotas and the remedy",
 }
 _ABORTED = int(KeyStatus.ABORTED)
 _OK = int(KeyStatus.OK)

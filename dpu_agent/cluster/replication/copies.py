@@ -302,7 +302,7 @@ class Copies:
     def _missing_copies(self) -> dict[str, str]:
         copies, members = self._node.settings.copies, len(self._node.around().copies.members)
         if members < copies > 1 and not self._node.roster.me.member.withholds:
-            cause = f"{members} nodes keep copies, so nothing is acknowledged as persistent"
+            cause = f"{members} of the nodes can keep one, so nothing is acknowledged as persistent"
             cause += ", and no deletion is confirmed" * self._node.awaits_seed
             return {"copies_missing": f"cluster.shared.copies is {copies}, but only {cause}"}
         if copies > 1 and self._has_refused and (full := self._count_full()):

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 from dpu_agent.segments import layout
-from dpu_agent.segments.config import SegmentLogConfig
+from dpu_agent.segments.config import SegmentLogConfig, longest_block_in
 from dpu_agent.segments.direct_file import SegmentFile, failure_of
 from dpu_agent.segments.entry_list import EntryList, found_rows
 from dpu_agent.segments.layout import FIRST_BATCH, PAGE_BYTES, SegmentState
@@ -220,9 +220,12 @@ def require_segment_bytes(superblock: layout.Superblock, config: SegmentLogConfi
         file_bytes = (
             layout.FIRST_BATCH + (superblock.segment_bytes - layout.FIRST_BATCH) // data_files
         )
+        remedy = "set that"
+        if (most_bytes := longest_block_in(file_bytes)) < config.max_block_bytes:
+            remedy = f"it takes blocks of up to {most_bytes} bytes, so lower store.block_bytes"
         raise StorageFormatError(
-            f"was made with segment_bytes {file_bytes}; set that, or empty all directories to "
-            f"begin anew"
+            f"was made with segment_bytes {file_bytes}; {remedy}, or empty all directories, which "
+            f"loses their blocks"
         )
 
 

@@ -102,8 +102,8 @@ class Traffic(Feature):
         while True:
             fill = max(ring.fill for ring in self.parts.agent.lanes.samples)
             if fill or self._noted:
-                self._forget_replays()
                 self._take_samples()
+                self._forget_replays()
             if fill > _CROWDED_FILL and self._curve.threshold > _BUSY_THRESHOLD:
                 self._curve.thin_out(self._curve.threshold // 2)
             for ring in self.parts.agent.lanes.samples if fill else ():
@@ -113,10 +113,8 @@ class Traffic(Feature):
     def _forget_replays(self) -> None:
         """Begin the curve again when other hosts follow replays."""
         _, is_of_replays = self.parts.agent.reports.headline()
-        if is_of_replays:
-            self._replayed_keys = self._offered_keys()
-        elif self._is_of_replays:
-            self._curve = self._new_curve()
+        if self._is_of_replays and not is_of_replays:
+            self._curve, self._replayed_keys = self._new_curve(), self._offered_keys()
         self._is_of_replays = is_of_replays
 
     def _offered_keys(self) -> Counter[str]:
@@ -150,14 +148,14 @@ class Traffic(Feature):
 
     def _predict(self) -> Prediction:
         """The sample is that of the lookups, or of RETRIEVE if hosts use none."""
-        traffic, is_of_replays = self.parts.agent.reports.headline()
+        traffic, _ = self.parts.agent.reports.headline()
         lacked = max(traffic.keys_lacked, 1)
         missed = traffic.keys_looked_up - traffic.keys_found
         hit_rate = traffic.keys_retrieved / lacked
         not_loaded = (traffic.keys_lacked - missed - traffic.keys_requested) / lacked
         of_retrieves = not traffic.keys_looked_up
         kind = _KINDS[of_retrieves]
-        covered_keys = self._offered_keys()[kind] - self._replayed_keys[kind] * (not is_of_replays)
+        covered_keys = self._offered_keys()[kind] - self._replayed_keys[kind]
         found = self._curve.predict(hit_rate + not_loaded, covered_keys, of_retrieves=of_retrieves)
         return found.of_loads(hit_rate, not_loaded)
 

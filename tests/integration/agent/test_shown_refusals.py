@@ -1,6 +1,7 @@
 """Whatever refuses a host shows alike in the status, the metrics, and a browser's dashboard."""
 
 from contextlib import ExitStack, closing
+from itertools import count
 
 import grpc
 import numpy as np
@@ -224,12 +225,15 @@ def test_the_hit_curve_forgets_an_earlier_replay_and_ignores_a_later_one():
     with AgentProcess(*small) as agent, connect(agent, "engine") as dpu:
         replay(agent, "--requests=400")
         wait_until(lambda: misses().get("evicted"))
-        for seed in range(1, 3):
-            for part in range(20):
-                assert not dpu.exist(random_keys(100, seed=100 * seed + part)).any()
-            wait_until(lambda: misses().get("never_seen") == 1)
-            replay(agent, "--requests=400")
-        assert misses()["never_seen"] == 1
+        seeds = count(100)
+
+        def has_only_new_misses():
+            assert not dpu.exist(random_keys(200, seed=next(seeds))).any()
+            return misses().get("never_seen") == 1
+
+        wait_until(has_only_new_misses)
+        replay(agent, "--requests=400")
+        assert all(has_only_new_misses() for _ in range(5))
 
 
 @slow

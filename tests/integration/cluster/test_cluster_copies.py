@@ -152,7 +152,7 @@ def test_too_few_members_are_named_by_status_and_a_newcomer_gets_the_copies(tmp_
             chat = talker.conversation("a")
             with pytest.raises(errors.ConversationUnavailableError, match="nothing is committed"):
                 say(chat, 0, 21)
-            wait_until(lambda: "only 1 nodes" in stats(alone).conditions.get("copies_missing", ""))
+            wait_until(lambda: "only 1 of" in stats(alone).conditions.get("copies_missing", ""))
             newcomer = cluster.add(*files_in(tmp_path / "newcomer"))
             wait_until(lambda: alone.figures()["repaired_blocks_total"] == 8)
             wait_until(lambda: "copies_missing" not in stats(alone).conditions)

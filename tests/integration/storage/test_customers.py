@@ -79,7 +79,8 @@ def test_each_of_thousands_of_customers_has_its_own_quota():
                 store(dpu, keys_of(salt, 1, first=16))
         assert stats(agent).device_counters["quota_refused"] == 3
         assert store(dpu, keys_of(None))
-        assert [each.stored_bytes for each in stats(agent).tenants] == [128 << 10]
+        stored = {each.name: each.stored_bytes for each in stats(agent).tenants}
+        assert (stored.keys(), stored[QUIET_NAME]) == ({"shop", QUIET_NAME}, 128 << 10)
         assert run(agent, "clear --yes --tenant=shop/salt-0")["cleared_blocks"] == 2
         assert store(dpu, keys_of("salt-0", 2, first=16))
         assert stats(agent).sessions == 1

@@ -91,6 +91,27 @@ def test_cache_on_the_ssds_of_a_full_agent_is_not_acknowledged_as_persistent(tmp
         assert not store(agent, kept[:16]).any()
 
 
+@pytest.mark.parametrize("option", ["", "--persistent"])
+def test_a_clear_takes_the_blocks_whose_persistence_was_refused(tmp_path, option):
+    with running(*files_in(tmp_path)) as agent:
+        kept = fill(agent)
+        assert store(agent, range(5000, 5016)).all()
+        left = [] if option else kept
+        assert run(agent, f"clear --yes {option}")["kept_blocks"] == len(left)
+        assert found(agent, [*range(kept[-1] + 33), *range(5000, 5016)]) == left
+
+
+def test_longer_blocks_than_the_files_take_are_refused_with_a_remedy_that_works(tmp_path):
+    with running(*(files := disks(tmp_path / "files")), memory="64MiB") as agent:
+        assert not store(agent, range(4)).any()
+    told = refusal_of(*files, "--capacity=64MiB", "--block-bytes=8MiB")
+    most = re.search(
+        r"blocks of up to (\d+) bytes, so lower store.block_bytes", " ".join(told.split())
+    )
+    with running(*files, f"--block-bytes={most[1]}", memory="64MiB") as agent:
+        assert found(agent, list(range(4))) == list(range(4))
+
+
 def test_the_condition_comes_before_the_first_refusal(tmp_path):
     with running(*files_in(tmp_path)) as agent:
         assert not store(agent, range(MOST * 9 // 10)).any()
