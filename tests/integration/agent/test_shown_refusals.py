@@ -1,7 +1,6 @@
 """Whatever refuses a host shows alike in the status, the metrics, and a browser's dashboard."""
 
 from contextlib import ExitStack, closing
-from itertools import count
 
 import grpc
 import numpy as np
@@ -225,7 +224,7 @@ def test_the_hit_curve_forgets_an_earlier_replay_and_ignores_a_later_one():
     with AgentProcess(*small) as agent, connect(agent, "engine") as dpu:
         replay(agent, "--requests=400")
         wait_until(lambda: misses().get("evicted"))
-        seeds = count(100)
+        seeds = iter(range(100, 100_000))
 
         def has_only_new_misses():
             assert not dpu.exist(random_keys(200, seed=next(seeds))).any()
