@@ -74,7 +74,7 @@ def test_long_blocks_name_the_limit_and_its_setting(request, in_browser):
         assert "trouble none" in screen(agent)
         assert (store(dpu, 3, 128 << 10).statuses[2:] == KeyStatus.BAD_LENGTH).all()
         text = cause_of(agent, "blocks_too_long", tab)
-        assert "blocks of 'big' that are longer than 64.0 KiB; raise store.block_bytes" in text
+        assert "blocks of 'big' that are longer than 64.0 KiB; use shorter blocks, or " in text
         assert status_of(agent)["trouble"]["too_long_stores"] == 1
         assert metric(agent, "too_long_stores_total") == 1
 

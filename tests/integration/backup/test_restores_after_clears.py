@@ -230,7 +230,7 @@ def test_a_clear_does_not_concern_other_agents_backups_in_a_shared_target(tmp_pa
             assert counts(successor) == [len(CACHE) + len(KEPT)] * len(NAMES)
         (target / "clears/notes.txt").touch()
         newest = run(first, f"backup prune --remove={seed}") and run(first, "backup list")
-        assert len(list((target / "clears").iterdir())) == 2  # with the clone's of the seed's log
+        assert len(list((target / "clears").iterdir())) == 3  # first's and the clone's too
         run(first, f"backup prune --remove={newest['backups'][0]['id']}")
         assert [each.name for each in (target / "clears").iterdir()] == ["notes.txt"]
 
